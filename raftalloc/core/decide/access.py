@@ -1,7 +1,8 @@
 """Change roles, bindings, tokens and revocations. The server checks the caller's permission.
 
 A *binding* gives a principal a role, optionally limited to a quota or a pool. The second and third
-fields of an `Outcome` are the ID created or affected (0 for none) and the number of changes.
+fields of an `Outcome` are the ID created or affected (0 for none) and the number of changes. `ClaimNodes`
+is the exception: it reports 0 however many nodes it claims.
 
 A principal whose last binding is removed stays in the table as a *former* principal, so that it does
 not fall back to the default role, which is for unknown principals.
@@ -61,7 +62,8 @@ def _bind(state: State, command: access.Bind) -> Decision:
     other_count = sum((binding.role, binding.quota, binding.pool) != target for binding in existing)
     if other_count >= access.BINDINGS_PER_PRINCIPAL_MAX:
         return _limit_reached("bindings of one principal", access.BINDINGS_PER_PRINCIPAL_MAX)
-    # A strict binding is subject to further limits on reservations and nodes. Older ones stay exempt.
+    # Under a strict binding, reserved time is limited unless the principal has `NON_PREEMPTIBLE`, and
+    # changing another principal's node needs `MANAGE_NODES`. Bindings made before the rule stay exempt.
     yield RoleBound(
         command.principal, *target, command.max_priority, strict=state.rules.strict_delegation
     )

@@ -7,12 +7,24 @@ The search has four nested levels:
    for a reservation.
    The plan with the most members wins, and then the one with the fewest victims.
 3. Members (`_plan_target`): a gang's minimum, or as many of a job array as a bisection finds.
-4. Grounds (`_attempt`): the modes of `policy`, from plain reclaim to preemption by priority. Each
-   runs one `Selection`, which picks the victims.
+4. Modes (`_attempt`): each runs one `Selection`, which picks the victims. A *mode* is the set of grounds
+   on which victims may be taken. Those that the settings enable are tried in this order:
+   a. Reclaim what other quotas have borrowed.
+   b. Also reclaim if that leaves a borrower below its nominal quota.
+   c. Also preempt lower priorities.
 
 A *target* is one option with the start and end of its run. A plan is complete: once its victims
 have ended, its placements fit and the quota rules allow them. So nothing is preempted for a request
 that would still be blocked. Planning does not change the state.
+
+A *planned start* keeps capacity for another blocked request. Two relations decide whether a plan may
+delay it. A request is *ahead* of another if it comes first in the queue's order. It *outranks* another if
+it has the stronger right to capacity: a higher priority, or a nominal quota where the other would borrow.
+For example, a low-priority request L has waited so long that it is ahead of a high-priority request H.
+H outranks L, so it may delay L's start. With equal priorities and one quota, it could not.
+
+A *claim* is the planned start of a preemptor, which keeps what its victims free. Other requests' claims
+are always respected: `Target.respects` is asked only about the remaining planned starts.
 """
 
 from __future__ import annotations
@@ -53,7 +65,7 @@ class Plan:
 
     Attributes:
         victims: For each allocation row, the quota that it is reclaimed from, or "" if it is preempted
-            by priority. It is empty if the victims of other requests free enough.
+            by priority. The dictionary has no entries if the victims of other requests free enough.
     """
 
     target: Target
@@ -109,7 +121,7 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
 
     for option, demand in known_options(state, queued):
         if option.demand == claim.demand:  # A claim records only the demand of its option.
-            # A request that has a claim respects no plans except other claims.
+            # A request that has a claim respects only other claims, and those bypass `respects`.
             target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)
             if plan is not None:

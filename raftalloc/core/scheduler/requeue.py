@@ -98,6 +98,8 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         duration_ms=spec.duration_ms,
         lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
         policy=spec.policy,
+        # The original named no reservation either: the server rejects that together with requeueing.
+        # The request may still draw from one that is shared with its quota.
         reservation_id=0,
         deadline_ms=state.now_ms + spec.wait_ms,
         protected=bool(allocations.get(row, "protected")),

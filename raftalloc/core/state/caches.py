@@ -44,11 +44,16 @@ class FreedResources:
         rows: Fleet rows that gained free capacity.
         quotas: Quota rows that gained headroom.
         granted: An allocation started while requests with spread or affinity rules were pending. It
-            frees nothing, but changes the counts that those rules test.
+            frees nothing, but changes the counts that those rules test. `retry_unknown_only` also sets
+            it, without any grant, just to start a pass.
         plans: A planned start was dropped or may have lost rank, which can free the quota it kept.
-        next_entry: Set `everything` when the next entry begins. See `invalidation.wake_all_soon`.
+        next_entry: Set `everything` when the next entry begins. A replica restored at that point would
+            retry every request, including those that a pass in progress had already tried, so the
+            others must too. `invalidation.wake_all_soon` sets it.
         is_entry_start: The first admission pass of this entry has yet to finish. A replica restored just
-            before the entry retries every request in that pass, so older rules time some retries by it.
+            before the entry retries every request in that pass, so two behaviours depend on it. Without
+            the rule `prompt_wakeups`, `wake_all_soon` retries at once only until then. Without
+            `full_burst_refill`, `settle` calls `refill_wait.restore_blockers` before that pass.
         previous_entry_ms: The cluster time before this entry, to tell what the clock alone has changed.
     """
 
@@ -79,24 +84,33 @@ class FreedResources:
 
 @dataclass(slots=True)
 class Caches:
-    """Results that the scheduler reuses.
+    """Results that the scheduler reuses, and what outdates each.
 
     Attributes:
-        demands: Compiled demands. The key holds every input.
-        member_counts: How many allocations of a demand an empty fleet could hold.
-        node_templates: The machines that elastic pools could order.
-        fragmentation: The model of the placement policies that avoid stranded capacity.
-        timelines: Projected free capacity by fleet row.
-        spare: The capacity left at each reservation's start.
-        shares: The fair shares of quotas.
-        released: The last (key, free capacity, free GPU units) that `placement.timeline` computed for a
-            fleet without certain allocations.
+        demands: Compiled demands. The key holds every input, so they are dropped only to save memory.
+        member_counts: How many allocations of a demand an empty fleet could hold. Dropped when a node
+            or pool changes.
+        node_templates: The machines that elastic pools could order. Dropped likewise.
+        fragmentation: The model of the placement policies that avoid stranded capacity. Rebuilt when
+            its own key is outdated, or requests may match other nodes.
+        timelines: Projected free capacity by fleet row. `RowCache` says what clears a row.
+        spare: The capacity left at each reservation's start. A row is outdated by changes to its node or
+            reservations, and by changes to allocations that are not applied in place.
+        shares: The fair shares of quotas. A change of usage drops those of one quota and its ancestors.
+            A change to nodes, quota settings or usage history drops all.
+        released: The last (key, free capacity, free GPU units) that `placement.timeline` computed as if
+            a given set of allocations had ended. The key holds that set and the version of the fleet's
+            matrix, so nothing needs to drop it.
         unplannable: IDs of requests that would not fit even after every known end of an allocation.
-        new_plans: IDs of requests that got a plan in this entry. The next entry checks those plans again,
-            as a restored replica would.
-        backfill_key: The queue order for which every request that backfill must not delay had a plan.
+            Cleared by changes that this forecast could not include, such as a new node, a preemption
+            notice or a cancelled reservation.
+        new_plans: IDs of requests that got a plan in this entry. The next entry empties it and checks
+            those plans again, as a restored replica would.
+        backfill_key: The versions of the queue and the plans, and the queue settings, when backfill last
+            found that no request needed a new plan. It skips its scan while these and the fair shares
+            are unchanged. Dropped when a pool or tenant changes.
         weights_version: The fleet version for which the `best_fit` weights were checked, or -1 to force
-            a check.
+            a check. Any other fleet version causes one too.
     """
 
     demands: dict[Hashable, Demand] = field(default_factory=dict)

@@ -1,8 +1,13 @@
 """Decide how much of a draw or permit the caller's budgets can pay for.
 
-A *budget hold* is the estimated bill of calls that were granted but not yet billed. A `meter` says who
-pays for a holder's calls, and `weights` convert a bill's tokens and requests to a budget's unit. A *tariff*
-is the weights for the budgets of one quota or workflow.
+A *budget hold* is the estimated bill of calls that were granted but not yet billed. A `meter` is the
+billing record of a limiter or permit. Its type is the event `CallsBilled`, but here it only identifies the
+payer: the provider (`name`), model, principal, agent type and workflow. `weights` convert a bill's tokens
+and requests to a budget's unit. A *tariff* is the weights for the budgets of one quota or workflow.
+
+All budgets count in *unit-ms*, as those for CPU time do, even if they limit tokens or money. One token is
+one unit-second, or 1,000 unit-ms. `balance`, `needed`, `unheld` and `allowance` are in unit-ms. A
+rejection's numbers, such as `asked_time`, are in unit-seconds, which for a token budget means tokens.
 
 Every *hard* budget that the calls spend is checked; those of soft quotas never reject. The strictest
 decides:
@@ -13,7 +18,8 @@ decides:
   call.
 
 For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100.
-The first leaves 700. A quarter of that is 175, which pays for one more call.
+The first leaves 700. A quarter of that is 175, which pays for one more call. Those 175 tokens are
+also the *margin*: how far calls may exceed their estimates before the limiter must draw again.
 """
 
 from __future__ import annotations
@@ -117,7 +123,11 @@ def _token_margin(weights: Weights, allowance: int) -> int:
 
 
 def _hard_accounts(state: State, meter: CallsBilled) -> Iterator[tuple[int, str, Account, Weights]]:
-    """Yield `(quota row, workflow, account, weights)` for each budget that can reject the calls."""
+    """Yield `(quota row, workflow, account, weights)` for each budget that can reject the calls.
+
+    A budget with no entry in the tariff (None), such as one for CPU time, is skipped: calls do not spend
+    it. A cost budget with empty weights is yielded, so that `fund` can reject a model without a price.
+    """
     for quota, workflow, by_kind in spending.call_tariffs(state, meter):
         work.spend(10)
         if quota in state.quotas.soft:

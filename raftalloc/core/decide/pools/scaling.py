@@ -4,12 +4,23 @@ An order is in the log before any machine is created, and only the call that mad
 A restart or failover can therefore lose an order, which then times out, but cannot repeat one.
 Deletion works the other way around: a node stays `REMOVING` until its removal is confirmed.
 
-The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that
-fails and a node that dies go straight to `REMOVING`. `scheduler.pools.sizes` computes how many
-nodes a pool should have. An `IDLE` node can be retired once the pool's *cooldown* has passed.
+The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that fails
+or times out goes straight to `REMOVING`. An `IDLE` node can be retired once the pool's *cooldown* has
+passed. With the rule `adaptive_scaling`, that includes drained nodes.
 
-With the rule `adaptive_scaling`, dead nodes that still have allocations and drained nodes are retired
-too.
+A lost node is never retired at once. It has two routes to `REMOVING` with the reason `LOST`:
+
+    allocations   decided by        retired
+    none          _removal_reason   after it has become `IDLE` and its cooldown has passed
+    some          _is_dead          after time for a restart, if none has a lease (`adaptive_scaling` only)
+
+`scheduler.pools.sizes` computes a pool's `PoolSize`, whose counts are:
+
+    needed    the empty nodes that waiting work would fill, whether or not they exist yet
+    desired   the target size: the nodes to keep plus `needed`, within the pool's minimum and maximum
+    ready     the nodes that accept work
+    ordered   the nodes that have yet to register
+    total     all nodes, including ordered, unready and `REMOVING` ones; `max_nodes` limits this
 
 A `PoolNodeChanged` is both the event and the stored record of a node that the autoscaler manages. Its
 `deadline_ms` is when an `ORDERED` node times out, or when the cooldown of an `IDLE` one ends. `IDLE` is
@@ -177,8 +188,10 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
     if not fleet.is_ready[row] or size.keeps_idle:
         return ""
     if state.reservations.on_supplier(fleet.ids[row]):
-        # Its reservations are distant, or it would be in use. They need another node later, so the pool
-        # must be able to grow back. `size.needed` counts the further nodes that waiting work needs.
+        # The node is not in use, so its reservations are *distant*: they start more than
+        # `startup_ms + cooldown_ms` from now, and a new node could serve them. The pool must be able to
+        # order that node. With `max_nodes` 4, a total of 4 drops to 3 and leaves room for the order, but
+        # a total of 5 does not. Waiting work (`size.needed`) could use up that room.
         can_grow_back = not size.needed and size.total <= pool.max_nodes
         return IDLE if surplus > 0 and can_grow_back else ""
     if _needs_replacing(state, pool, size, row):

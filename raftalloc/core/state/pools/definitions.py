@@ -157,6 +157,11 @@ class Pools:
                 self.set_stage(replace(self.managed[node_id], stage=ACTIVE, deadline_ms=0))
 
     def set_eviction(self, eviction: PoolEviction) -> None:
+        """Add or update a node's eviction.
+
+        An update must keep the `eviction_id`. Call `end_eviction` before storing one with another ID, or
+        `is_eviction` would still accept the old one.
+        """
         self.evictions[eviction.node_id] = eviction
         self._eviction_ids[eviction.eviction_id] = None
 

@@ -174,6 +174,9 @@ class Bookings:
     ) -> BookingColumns:
         """Return the bookings that are open or overlap `[from_ms, until_ms)`.
 
+        An open booking matches even if it ends before `from_ms`. Projections start from the present free
+        capacity, which excludes what it holds, so they need its end in order to add that back.
+
         `among` is a mask of the entries to consider. By default, these are the placed ones.
         """
         columns = self.columns

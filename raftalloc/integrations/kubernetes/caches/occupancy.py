@@ -18,6 +18,8 @@ T = TypeVar("T")
 class Occupancy:
     """Follows the pods that are neither gated nor finished.
 
+    Only success needs a test here. `project_pod` drops a failed pod, so it looks like a deleted one.
+
     Attributes:
         priorities: The number of bound pods by priority value.
         unmanaged_priorities: The same for those without an allocation.

@@ -53,7 +53,10 @@ class View:
 
     @property
     def problem(self) -> str:
-        """The reason why a cache may be stale, or ""."""
+        """The reason why the nodes, pods or allocations may be stale, or "".
+
+        It does not cover `jobs` and `services`.
+        """
         return self.nodes.problem or self.pods.problem or self.allocations.follower.problem
 
     async def synced(self) -> None:

@@ -31,7 +31,10 @@ class Margins:
 
 
 async def measure_margins(view: View) -> defaultdict[str, Margins]:
-    """Return the margins by namespace. They include the pods that queued Jobs will create."""
+    """Return the margins by namespace.
+
+    `rounding` includes the pods that queued Jobs will create. `gated` counts only pods that exist.
+    """
     await view.synced()
     margins: defaultdict[str, Margins] = defaultdict(Margins)
     pods = [pod for pod in view.pods.items.values() if pod.is_managed and not pod.has_succeeded]

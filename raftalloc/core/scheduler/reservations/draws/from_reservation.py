@@ -4,16 +4,39 @@ A draw takes part of the capacity held on the reservation's rows and devices. It
 fleet capacity check, because both were set aside when the reservation opened. Allocation counts and
 budgets are not set aside, so they are checked.
 
+The main entry points:
+
+    plan_reserved       chooses a reservation for each member of a request, or rejects it
+    assign_members      chooses them for as many members as fit, without checking quotas
+    check_draw_quota    checks the allocation counts, per-agent limits and budgets
+    draw_placement      gives one checked member its suppliers and GPUs
+    check_growth        checks a resize of a draw
+    check_replacement   checks a migration of a draw
+
 A reservation of several nodes is a group, with one reservation per node. `assign_members` spreads a
 request's members over them. With `if_undrawn`, it pretends that nothing is drawn, and so answers
 whether the request could ever fit. Only such a request may keep capacity from others while it waits.
 
 A *supplier* is the node or provider from which a reservation has one kind. It can change: a reservation
-*moves* when it is placed again, and has no supplier while it is *at risk*. Three things bound a draw:
+*moves* when it is placed again, and lacks a supplier while it is *at risk*. Three things bound a draw:
 
     _check_remaining               earlier draws have left enough of the reserved amounts
     _check_available               there is a supplier, and preempted work has vacated it
     _check_suppliers_and_devices   the supplier suits the request and is serving, and the GPUs fit
+
+The code `RESERVATION_AT_RISK` is wider than that term. `_check_available` also returns it when the
+supplier exists, but does not have the amount vacant yet.
+
+A `Reservation` has several sets of amounts. Here, 2 GPUs of 1000 units are reserved, a draw takes half
+of the first, and then the reservation moves to another node while the draw stays behind:
+
+                                                     opened       drawn        moved
+    event.devices   booked, by GPU                   1000, 1000   1000, 1000   1000, 1000
+    remaining       undrawn, by kind                 2000         1500         1500
+    held            set aside on suppliers, by kind  2000         1500         2000
+    devices         set aside on the node, by GPU    1000, 1000   500, 1000    1000, 1000
+
+So every draw lowers `remaining`, but only a draw on the current supplier lowers `held` and `devices`.
 """
 
 from __future__ import annotations
@@ -259,7 +282,7 @@ def _check_remaining(reservation: Reservation, queued: Queued) -> Rejection | No
     for kind, amount in queued.demand:
         remaining = reservation.remaining.get(kind, 0)
         if remaining < amount * queued.count:
-            requested = min(amount * queued.count, NUMBER_MAX)
+            requested = min(amount * queued.count, NUMBER_MAX)  # For all members together.
             subject = str(queued.reservation_id)
             numbers = ((f"asked.{kind}", requested), (f"left.{kind}", remaining))
             return Rejection(
@@ -360,7 +383,9 @@ def _check_agent_limits(
     is_owner = agent_of(state, queued).owns(state, booking.agent_id, booking.agent_type)
     if is_owner or not (booking.shared_with or state.templates.name(booking.template_id)):
         return None
-    # No reservation preempts a draw, whatever its priority, so check it as `CRITICAL`.
+    # A per-agent limit also counts the agent's upcoming reservations of a higher priority than the
+    # charge, which would preempt it (`checks.booked_during`). None preempts a draw, so pass `CRITICAL`,
+    # for which none is counted.
     charge = checks.Charge(
         queued.agent_type,
         queued.agent_id,
@@ -382,8 +407,10 @@ def _check_budgets(
     """Check the owner's budgets: a reservation holds capacity, but no budget."""
     booking = reservation.event
     # Without the rule `draw_budgets`, only the budgets of rate kinds (see `quota.commitments`) are
-    # checked. The exception is a requeued victim (`again_of`) that has a blocker, which would otherwise
-    # be granted and preempted forever: see `over_budget.await_budget`.
+    # checked. That allows a loop: an exhausted budget preempts a draw, which is requeued, granted again
+    # from a shared reservation, and preempted again. With no grace period, all this happens at one
+    # instant. `over_budget.await_budget` then gives the requeued victim (`again_of`) a `blocker`, and
+    # checking all budgets for such a request makes it wait.
     checks_all = state.rules.draw_budgets or bool(queued.again_of and queued.blocker)
     rates = tuple(
         (column, amount)
@@ -443,6 +470,7 @@ def _check_suppliers_and_devices(
         return rejection
     if demand.gpu and not _devices_suffice(state, reservation, demand, count):
         subject = str(reservation.event.reservation_id)
+        # Unlike in `_check_remaining`, `asked.gpu` is for one member. `left.gpu` is still the total.
         numbers = (("asked.gpu", demand.gpu), ("left.gpu", reservation.remaining.get("gpu", 0)))
         return Rejection(rejections.RESERVATION_EXHAUSTED, "resources.gpu", subject, numbers)
     return None
@@ -463,20 +491,20 @@ def draw_placement(state: State, queued: Queued, demand: Demand) -> Placement:
 
 def _devices_suffice(state: State, reservation: Reservation, demand: Demand, count: int) -> bool:
     """Return whether the reserved GPUs can take `count` members, one after another."""
-    remaining = dict(reservation.devices)
+    units_by_device = dict(reservation.devices)
     for _ in range(count):
-        devices = _choose_reserved_devices(state, reservation, remaining, demand)
+        devices = _choose_reserved_devices(state, reservation, units_by_device, demand)
         if devices is None:
             return False
         for device, amount in devices:
-            remaining[device] -= amount
+            units_by_device[device] -= amount
     return True
 
 
 def _choose_reserved_devices(
     state: State, reservation: Reservation, remaining: dict[int, int], demand: Demand
 ) -> tuple[tuple[int, int], ...] | None:
-    """Select one member's devices from the reservation's remaining units."""
+    """Select one member's devices. `remaining` is as in `free_device_units`."""
     if not demand.gpu:
         return ()
     models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
@@ -484,12 +512,16 @@ def _choose_reserved_devices(
 
 
 def free_device_units(state: State, reservation: Reservation, remaining: dict[int, int]) -> Column:
-    """Return how much of the `remaining` units on each GPU of a reservation's node can be drawn."""
+    """Return how much of the `remaining` units on each GPU of a reservation's node can be drawn.
+
+    `remaining` is not `reservation.remaining`. It is `reservation.devices`, less what the request's
+    earlier members would take.
+    """
     row = state.fleet.row(reservation.event.node_id)
     free: Column = np.zeros_like(state.fleet.device_free[row])
     for device, amount in remaining.items():
         # Preempted allocations may still be using the device. If 1000 units are held and 600 vacant,
-        # 400 cannot be drawn yet. `remaining` may be less than is held: see `_devices_suffice`.
+        # 400 cannot be drawn yet.
         vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
         free[device] = amount - max(0, reservation.devices[device] - vacant)
     return free
