@@ -76,7 +76,7 @@ def rate_limit(**fields):
 
 def node(**fields):
     request = fleet_pb2.RegisterNodeRequest(node_id="box", static=True, **fields)
-    return Example(request, lambda client: client.fleet.register_node, ("static",))
+    return Example(request, lambda client: client.fleet.register_node, ("static", "provider"))
 
 
 def reservation(**fields):
