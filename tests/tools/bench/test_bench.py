@@ -69,6 +69,15 @@ def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
         assert figures[name]["median"] > 0
 
 
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_aged_benchmark_compares_the_end_of_a_run_with_its_first_third(run_bench):
+    report = run_bench("aged")
+    assert report["aged"]["tasks"]["median"] == 300
+    assert len(report["ratios"]) == 5
+    assert all(ratio > 0 for ratio in report["ratios"].values())
+
+
 def test_stopwatch_names_the_longest_step(tmp_path):
     busy = "async def busy():\n    end = time.thread_time() + 0.05\n    while time.thread_time() < end: ..."
     (tmp_path / "program.py").write_text(f"import asyncio, time\n{busy}\nasyncio.run(busy())")
