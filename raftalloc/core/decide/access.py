@@ -81,7 +81,7 @@ def _unbind(state: State, command: access.Unbind) -> Decision:
     ]
     if not removed:
         return Rejection(rejections.UNKNOWN_BINDING, "principal", command.principal)
-    # One unrestricted administrator must remain, or nobody could manage access.
+    # One unrestricted administrator must remain, or access could no longer be managed.
     admins = [binding for binding in _all_bindings(state) if binding.is_cluster_admin]
     if all(binding in removed for binding in admins):
         return Rejection(rejections.LAST_ADMIN, "principal", command.principal)

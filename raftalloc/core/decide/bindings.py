@@ -213,7 +213,7 @@ def _fit(
     """
     get = state.allocations.get
     gpu = dict(demand).get(GPU, 0)
-    # What the allocation already has on this node. It may keep that even if the node is overcommitted.
+    # The current amounts on this node. The allocation may keep them even if the node is overcommitted.
     current = dict(_node_demand(state, row)) if node == get(row, "node") else {}
     # If it is on this node already, its own amounts count as free too.
     leaving = [row, *displaced] if current else displaced

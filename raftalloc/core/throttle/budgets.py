@@ -99,16 +99,16 @@ def fund(
             continue
         # A call whose estimate weighs nothing still needs a positive balance.
         needed = max(1, spending.weigh(weights, need)) if need else 0
-        # What was delegated or committed to allocations is not available to calls.
+        # Amounts delegated or committed to allocations are not available to calls.
         balance = undelegated_balance(state, quota, account, workflow)
         if need and needed > balance:
             return _exceeded(state, quota, workflow, account, needed, balance)
-        # What remains after other calls' holds and this first call.
+        # The balance after other calls' holds and this first call.
         unheld = balance - spending.held_for_calls(state, quota, workflow, kind) - needed
         if need and unheld < 0:
             scope = QUOTA_PREFIX + state.quotas.names[quota]
             blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
-        allowance = max(0, unheld) // AHEAD_SHARE  # What the further calls may spend.
+        allowance = max(0, unheld) // AHEAD_SHARE  # The limit for further calls.
         extra_spending = max(1, spending.weigh(weights, extra))
         funded_calls = min(funded_calls, calls * allowance // extra_spending)
         margin = min(margin, _token_margin(weights, allowance))

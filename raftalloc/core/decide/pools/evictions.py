@@ -153,7 +153,7 @@ def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) 
             del notified[row]
         else:
             yield build_preempting_event(state, row, eviction.eviction_id, deadline_ms)
-    for row in notified:  # Those left are no longer victims.
+    for row in notified:  # The remaining rows are no longer victims.
         yield build_spared_event(state, allocations.get(row, "id"))
 
 

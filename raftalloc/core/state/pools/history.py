@@ -1,4 +1,4 @@
-"""What an elastic pool has learned from its orders.
+"""The order history of an elastic pool.
 
 The autoscaler *orders* machines for an elastic pool from its node *template*. An order fails if, for
 example, no machine registers within the pool's *startup timeout*.

@@ -39,7 +39,7 @@ Payer = tuple[str, str, str, str, str, bool]
 `allocated` says that an allocation's rate has already paid for the requests.
 """
 Weights = Mapping[str, int]
-"""What one token or request spends of a budget, by billed dimension. All budgets count in unit-ms."""
+"""The budget cost of one token or request, by billed dimension. All budgets count in unit-ms."""
 
 
 class Tariff(NamedTuple):

@@ -170,7 +170,7 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
         plan = _plan_among_sharers(state, next_members(queued))
         if isinstance(plan, Rejection):
             if draw_plans.needs_more_capacity(state, group, queued, plan):
-                break  # What remains is kept for this draw.
+                break  # The remaining capacity is kept for this draw.
             blocked += 1  # Something else blocks it, so other buckets may pass.
             continue
         yield from _grant(state, queued, plan, pending.started, state.now_ms - pending.queued_ms)
