@@ -6,8 +6,14 @@ calls the model `large`. It is stopped by (risk, a, large), by (risk, any agent,
 same for each quota above `risk`, by (any quota, any agent, large) and by the whole provider, among
 others.
 
-A limit with `own_account` stands for a separate account with the provider. Circuits wider than that
-account do not stop its callers.
+A caller's *account* is the set of calls that share its credentials with the provider. A limit with
+`own_account` stands for a separate account, and circuits wider than that account do not stop its
+callers. Without one, the widest configured limit is the best evidence of who shares the account:
+
+    The caller's scopes, narrowest first        Its account
+    agent:a, quota:risk, the provider           the whole provider
+    the same, with `own_account` on quota:risk  (risk, any agent, any model)
+    agent:a only                                (risk, a, any model)
 
 A *stop* is a billing block, a pause or a tripped breaker, and a circuit's `Health` records them. Blocks
 and pauses apply from all of a caller's circuits, but breakers only from those on `Membership.path` and
@@ -46,8 +52,12 @@ class Membership:
 
     @classmethod
     def of(cls, state: State, route: Route, record: RateDrawn) -> Membership:
-        """Identify a caller without an agent ID by its limiter, or else by its principal."""
-        is_limiter = record.sequence != 0  # A permit's ID lasts for only one call.
+        """Identify a caller without an agent ID by its limiter, or else by its principal.
+
+        A limiter is a long-lived holder that numbers its draws. A permit has sequence 0, and its ID
+        lasts for only one call, so it cannot identify a caller.
+        """
+        is_limiter = record.sequence != 0
         return cls(state, route, record.holder if is_limiter else record.principal)
 
     @property
@@ -74,7 +84,7 @@ class Membership:
     @property
     def account(self) -> Circuit:
         """The circuit of all calls on the caller's account."""
-        # An agent's limit, or a tenant's copy of one, covers this caller alone.
+        # Both prefixes mark a limit on one agent: each tenant has its own copy of such a limit.
         if self.account_scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
             return self.own._replace(model="")
         # The provider's scope is empty, which gives the circuit of the whole provider.

@@ -10,6 +10,11 @@ alternative, that has quota and for which some pool has room. A gang with roles 
 each role that has room. An elastic gang counts with its minimum, because it starts as soon as that many
 members fit.
 
+A pool's *spare* nodes are those that are empty, are on order or may still be ordered, and its *room* is
+the number of members that fit on them. For example, two gangs of 6 members wait, and each member needs a
+whole node. If their quota allows 10 members and the pool has 8 spare nodes, one whole gang counts: 6
+members. With 4 spare nodes and room for 2 members on nodes that are in use, the batch has 4 members.
+
 The result is a series of `Batch` objects: a number of identical members, the pools that could serve
 them, and their layout, such as one per node (`apart`) or several on one node (`together`). `batch`
 defines the fields, and `sizes` packs the batches onto nodes.
@@ -73,7 +78,10 @@ _COUNT: Final = -1
 
 
 class PendingDemand:
-    """Walks the queue, and sets aside quota and provider capacity for each batch that it yields."""
+    """Walks the queue, and sets aside quota and provider capacity for each batch that it yields.
+
+    It also marks, in the census, the pools that must keep their idle nodes for an incomplete gang.
+    """
 
     def __init__(self, state: State, census: NodeCensus) -> None:
         self._state = state
@@ -223,7 +231,8 @@ class PendingDemand:
         """Return the batch with `members` on new nodes, or None if that is 0.
 
         Quota and providers are set aside for those, and for `existing` members on existing nodes. A gang
-        that is refused may still keep its pools' idle nodes (`NodeCensus.keep_for_gang`).
+        may lack room only because a pool is about to retry a failed order. Its pools then keep their
+        idle nodes, so that the gang does not lose the machines that have already arrived.
         """
         if not members:
             if option.gang:
@@ -282,7 +291,8 @@ class PendingDemand:
             batch,
             gang_size=required_members(state, option),
             apart=bool(keys),
-            one_per_pool=any(keys),  # An empty key stands for the node itself.
+            # A pool's nodes all have its template's attributes, so they lie in one domain.
+            one_per_pool=any(key != "" for key in keys),
         )
         # Strict packing keeps a gang in one domain of `gang_key`, or on one node if there is no key.
         if spec.gang_layout != GANG_STRICT_PACK:
@@ -304,7 +314,10 @@ class PendingDemand:
         return replace(batch, pools=batch.pools[[best]])
 
     def _room_on_existing_nodes(self, batch: Batch) -> int:
-        """Count the members that fit now on existing nodes, other than the spare ones."""
+        """Count the members that fit now on existing nodes.
+
+        The pools' empty nodes are left out, because the batch's room already includes them.
+        """
         state = self._state
         spec = batch.demand.spec
         capacity = FreeCapacity(self._state)
