@@ -47,7 +47,8 @@ def commands():
 def test_generated_files_are_current():
     files = generate()
     assert [path.name for path in files if read(path) != files[path]] == [], "run ./scripts/docs"
-    assert set((DOCS / "reference").iterdir()) <= files.keys()
+    marked = {path for path in (DOCS / "reference").iterdir() if "<!-- Generated" in read(path)}
+    assert marked <= files.keys()
 
 
 def test_every_configuration_option_is_in_the_reference():

@@ -1,4 +1,4 @@
-"""The rate limit methods of `ResourceManager`. See docs/guides/rate-limits.md."""
+"""The rate limit methods of `ResourceManager`. See docs/guides/llm.md."""
 
 from __future__ import annotations
 
@@ -85,7 +85,9 @@ class RateLimitMixin(ManagerBase):
             input_tokens: Rates of input tokens.
             output_tokens: Rates of output tokens.
             burst: The most that can be admitted at once, such as `{"requests": 50}`. It applies to
-                the dimension's shortest period, and defaults to one period's amount.
+                the dimension's shortest period, and defaults to one period's amount. To reach 90% of the
+                rate, it must cover the calls in flight, plus the refill during 20 ms or four round trips
+                to the cluster, whichever is longer.
             quota: Restricts the limit to the agents in this quota's subtree, together.
             agent_id: Restricts the limit to this agent.
             fallback_percent: The percentage of each rate, at most 90, to set aside for limiters

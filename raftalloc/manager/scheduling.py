@@ -102,6 +102,9 @@ class SchedulingMixin(ManagerBase):
         To use the capacity during the window, pass `reservation` or `reservation_id`. See
         docs/concepts/reservations.md.
 
+        A schedule, a condition, "earliest" and `tentative` exclude each other, and a schedule cannot
+        be `standing`.
+
         Args:
             workflow_id: The workflow that the reservation is for.
             start_time: Timestamp at which the window opens, "now", or "earliest" for the first
@@ -120,7 +123,8 @@ class SchedulingMixin(ManagerBase):
             pool: The pool to reserve in.
             cron: A crontab schedule on which the window repeats. Occurrences that cannot be booked
                 are logged as warnings, listed in `Reservation.occurrences` and retried.
-            timezone: IANA time zone of `cron`. Defaults to UTC.
+            timezone: IANA time zone of `cron`. Defaults to UTC. A fixed time that daylight saving skips
+                fires at the end of the gap, and one that it repeats fires once.
             on_trigger: Book when `trigger_reservations` is called with this name.
             on_workflow_start: Book when this workflow gets its first allocation.
             on_workflow_end: Book when this workflow has run, and neither holds nor awaits any.
