@@ -13,6 +13,7 @@ from raftalloc.cli import arguments
 from raftalloc.client.model.placement import check_subpriority
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
+from raftalloc.values.times import to_wait_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -121,7 +122,7 @@ class RequestOptions:
         str | None,
         typer.Option(
             metavar="DURATION",
-            help="Maximum time to wait in the queue. Default: grant or reject immediately.",
+            help="Maximum time to wait in the queue, or `forever`. Default: grant or reject immediately.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -186,7 +187,7 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
         gang=options.gang,
         duration_ms=arguments.parse_duration(options.duration, field="duration"),
         lease_ttl_ms=arguments.parse_duration(options.lease, field="lease"),
-        wait_ms=arguments.parse_duration(options.wait, field="wait"),
+        wait_ms=to_wait_ms(options.wait, field="wait"),
         policy=options.policy.message if options.policy else types_pb2.POLICY_UNSPECIFIED,
         reservation_id=int(options.reservation) if _is_id(str(options.reservation)) else 0,
         reservation="" if _is_id(str(options.reservation)) else options.reservation,

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 _REQUEST_FIELDS: Final = tuple(field.name for field in fields(ResourceRequest))
 _OWN_OPTIONS: Final = ("local", "node_id", "pool", "cancel_on_loss", "on_notice")
+_OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
 
 
 class AcquireOptions(TypedDict, total=False):
@@ -150,6 +151,12 @@ def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceReq
             raise InvalidRequest(name, "is given twice", "pass each resource kind once")
         elif name.partition(".")[0].lower() in BASE_KINDS:
             amounts[name] = value
+        elif name in _OTHER_NAMES_OF_WAIT:
+            raise InvalidRequest(
+                name,
+                "is not an option of acquire",
+                'use wait, as in wait="30s", or wait=True for no limit',
+            )
         else:
             raise InvalidRequest(
                 name,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from raftalloc.api.v1 import (
@@ -17,6 +19,8 @@ from raftalloc.client.model.requests import (
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.manager.acquire_options import AcquireOptions, build_message, check_pins
 from raftalloc.manager.base import ManagerBase
+from raftalloc.manager.decorator import Requirement, not_a_decorator
+from raftalloc.manager.sync_handles import SyncAllocation
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
@@ -66,7 +70,8 @@ class AllocationMixin(ManagerBase):
 
         Keyword Args:
             agent_id: The agent that will hold the resources. Required.
-            wait: Duration to wait in the queue. By default, the request does not wait.
+            wait: Duration to wait in the queue, or True for no limit. By default, the request does
+                not wait.
             lease_ttl: Defaults to 30 seconds; 0 turns the lease off.
             local: Use this machine's node, found by its `hostname` attribute.
             node_id: Use this node. Requires rules version 3.
@@ -84,6 +89,45 @@ class AllocationMixin(ManagerBase):
                 allocation that has ended. Nothing is held.
         """
         return PendingAllocation(self._acquire(build_message(resources, options), options))
+
+    def requires(
+        self,
+        resources: Mapping[str, Amount] | None = None,
+        *,
+        agent_id: str,
+        **options: Unpack[AcquireOptions],
+    ) -> Requirement:
+        """Return a decorator that holds resources during each call of a plain or async function.
+
+        Nothing is acquired, and no connection is opened, until the function is called.
+
+        Example:
+            @manager.requires(cpu=2, agent_id="crawler", wait=True)
+            def crawl(url): ...
+
+        Args:
+            resources: Amounts by kind, as for `acquire`.
+            agent_id: The agent that will hold the resources.
+            **options: The options of `acquire`, except `idempotency_key` and `on_notice`.
+
+        Returns:
+            The decorator. A call of the decorated function can raise the errors of `acquire`.
+        """
+        arguments: dict[str, Any] = {"agent_id": agent_id, **options}
+        build_message(resources, arguments)  # Report a mistake where the function is defined.
+        for name in ("idempotency_key", "on_notice"):
+            if arguments.get(name):
+                raise InvalidRequest(
+                    name, "applies to a single allocation", "use `acquire` inside the function"
+                )
+        acquire = partial(self.acquire, resources, **arguments)
+
+        def acquire_blocking() -> SyncAllocation:
+            thread = self._connect().thread
+            allocation = thread.block_on(acquire(), discard)
+            return SyncAllocation(SimpleNamespace(run=thread.block_on), allocation)
+
+        return Requirement(acquire, acquire_blocking)
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:
         """Allocate resources, waiting in the queue for up to `request.wait`.
@@ -186,6 +230,12 @@ class PendingAllocation(Coroutine[Any, Any, Allocation]):
 
     async def __aexit__(self, *exception: Any) -> None:
         await self._allocation.__aexit__(*exception)
+
+    if not TYPE_CHECKING:  # A type checker reports the mistake by itself.
+
+        def __call__(self, _function: object) -> None:
+            self.close()
+            raise not_a_decorator()
 
 
 def _to_message(request: object) -> allocator_pb2.AllocateRequest:

@@ -45,26 +45,37 @@ class Target:
     token: str | None = field(default=None, repr=False)
 
 
-def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
-    """Open the explicit target, else the cluster in the environment, else the default directory."""
+def find_cluster(target: Target) -> Target | None:
+    """Resolve a target to a cluster's endpoints and credentials. Return None for an embedded one."""
     if target.config_path is not None:
         config = load_config(target.config_path, embedded=True)
         if not config.replicas:
-            directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
-            return _open_embedded(target, directory, config)
+            return None
         if target.data_dir is not None:
             problem = f"is for an embedded replica, but {config.path} lists replicas"
             raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
-        return ClusterBackend(
-            config.endpoints(), target.tls or config.tls_files("client"), target.token
-        )
+        tls = target.tls or config.tls_files("client")
+        return Target(None, config.endpoints(), None, tls, target.token)
     if target.data_dir is not None:
-        return _open_embedded(target, target.data_dir)
+        return None
     endpoints = target.endpoints
     if endpoints is None:
         endpoints = os.environ.get(ENDPOINTS_VARIABLE, "").replace(",", " ").split() or None
-    if endpoints is not None:
-        return ClusterBackend(endpoints, target.tls or find_client_tls(endpoints), target.token)
+    if endpoints is None:
+        return None
+    return Target(None, endpoints, None, target.tls or find_client_tls(endpoints), target.token)
+
+
+def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
+    """Open the explicit target, else the cluster in the environment, else the default directory."""
+    if cluster := find_cluster(target):
+        return ClusterBackend(cluster)
+    if target.config_path is not None:
+        config = load_config(target.config_path, embedded=True)
+        directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
+        return _open_embedded(target, directory, config)
+    if target.data_dir is not None:
+        return _open_embedded(target, target.data_dir)
     # Import lazily, so that remote clients do not load Raft and RocksDB.
     from raftalloc.server.embedded import default_data_directory
 
@@ -83,17 +94,16 @@ def _open_embedded(
 class ClusterBackend:
     """Replicas that are reached over gRPC."""
 
-    def __init__(
-        self, endpoints: Sequence[str], tls: TlsFiles | str | None, token: str | None
-    ) -> None:
+    def __init__(self, cluster: Target) -> None:
         FORK_GUARD.check()
-        self._endpoints = endpoints
-        self._tls = tls
-        self._token = token
+        self.cluster = cluster
         self.thread = LoopThread()
 
     def create_client(self, timeout: float) -> Client:
-        return Client(self._endpoints, tls=self._tls, timeout=timeout, token=self._token)
+        cluster = self.cluster
+        return Client(
+            cluster.endpoints or (), tls=cluster.tls, timeout=timeout, token=cluster.token
+        )
 
     def close(self) -> None:
         self.thread.stop()

@@ -7,7 +7,7 @@ import atexit
 import os
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftalloc.client.client import TIMEOUT_S, Client
 from raftalloc.client.handles.session import Session
@@ -16,8 +16,9 @@ from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.registry import UnboundLimiters
 from raftalloc.errors import Forbidden, InvalidRequest
-from raftalloc.manager.backend import Target
+from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.manager.connection import Connection
+from raftalloc.manager.copies import Settings, export_settings, restore_copy
 from raftalloc.values.times import (
     Duration,
     to_seconds,
@@ -142,6 +143,14 @@ class ManagerBase:
         traceback: TracebackType | None,
     ) -> None:
         await self.close()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return restore_copy, (type(self), self._export_settings())
+
+    def _export_settings(self) -> Settings:
+        connection = self._connection
+        cluster = find_cluster(self._target) if connection is None else connection.cluster
+        return export_settings(cluster, self._timeout)
 
     def _session(self) -> Session:
         connection = self._connect()

@@ -14,7 +14,7 @@ from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions
 from raftalloc.client.handles.session import Session
-from raftalloc.manager.backend import Target, open_backend
+from raftalloc.manager.backend import ClusterBackend, Target, open_backend
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,6 +35,11 @@ class Connection:
         except BaseException:
             self._backend.close()
             raise
+
+    @property
+    def cluster(self) -> Target | None:
+        """The cluster's endpoints and credentials, or None for an embedded replica."""
+        return self._backend.cluster if isinstance(self._backend, ClusterBackend) else None
 
     def session(self) -> Session:
         """Return the running loop's session. Outside a loop, return the latest one."""

@@ -30,6 +30,7 @@ from raftalloc.manager.acquire_options import AcquireOptions
 from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.analytics import AnalyticsMixin
 from raftalloc.manager.audit import AuditMixin
+from raftalloc.manager.copies import restore_copy
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
 from raftalloc.manager.pools import PoolMixin
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.model.requests import ResourceRequest
+    from raftalloc.manager.decorator import Requirement
     from raftalloc.security.files import TlsFiles
     from raftalloc.values.quantities import Amount
     from raftalloc.values.times import Duration
@@ -72,7 +74,8 @@ class ResourceManager(
     """Allocate resources and manage nodes, pools, quotas, rate limits and reservations.
 
     The manager connects on first use. Use `async with`, or call `close` when done. Any number of
-    tasks may share it. RPCs without a method here are available through `client`.
+    tasks may share it. RPCs without a method here are available through `client`. A manager of a
+    cluster can be pickled for a worker process, where its copy opens a connection of its own.
 
     All methods use the same units:
 
@@ -300,6 +303,16 @@ class SyncResourceManager:
             )
         return self._allocate(self.asynchronous.acquire(resources, **options))
 
+    def requires(
+        self,
+        resources: Mapping[str, Amount] | None = None,
+        *,
+        agent_id: str,
+        **options: Unpack[AcquireOptions],
+    ) -> Requirement:
+        """Return a decorator that acquires for each call. See `ResourceManager.requires`."""
+        return self.asynchronous.requires(resources, agent_id=agent_id, **options)
+
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:
         """Allocate resources. See `ResourceManager.allocate_resources`."""
         return self._allocate(self.asynchronous.allocate_resources(request))
@@ -360,6 +373,13 @@ class SyncResourceManager:
     def close(self) -> None:
         """Close the manager and stop its thread. See `ResourceManager.close`."""
         self.asynchronous._close_blocking()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return restore_copy, (SyncResourceManager, self.asynchronous._export_settings())
+
+    @property
+    def _is_closed(self) -> bool:
+        return self.asynchronous._is_closed
 
     def __enter__(self) -> Self:
         self.initialize()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from raftalloc.client.handles.nesting import enter_block
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
+from raftalloc.manager.decorator import not_a_decorator
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -66,6 +67,10 @@ class SyncAllocation:
 
         def __getattr__(self, name: str) -> Any:
             return getattr(self.asynchronous, name)
+
+        def __call__(self, _function: object) -> None:
+            self.release()
+            raise not_a_decorator()
 
     def __bool__(self) -> bool:
         return self.success

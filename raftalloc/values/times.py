@@ -51,6 +51,7 @@ _POSITIONAL: Final = (
 )
 """The ISO 8601 and Slurm forms, with the unit of each group."""
 _MAYBE_MONTHS: Final = re.compile(r"([1-9]|1[0-2]) ?M")
+_UNLIMITED_WORDS: Final = ("forever", "unlimited", "inf", "infinite", "infinity")
 _DURATION_HINT: Final = (
     "use 250ms, 90s, 5m, 1h30m, 2d, 01:30:00 or PT1H30M; a bare number is seconds"
 )
@@ -78,6 +79,14 @@ def to_duration_ms(value: Duration | None, *, field: str) -> int:
     if exact > DURATION_MS_MAX:
         raise InvalidRequest(field, f"{show(value)} is too long", "the maximum is ten years")
     return math.ceil(exact)
+
+
+def to_wait_ms(value: Duration | None, *, field: str) -> int:
+    """Convert a time in the queue. True, infinity and "forever" give the longest possible one."""
+    is_word = isinstance(value, str) and tidy(value).lower() in _UNLIMITED_WORDS
+    if is_word or value is True or value in (math.inf, timedelta.max):
+        return DURATION_MS_MAX
+    return 0 if value is False else to_duration_ms(value, field=field)
 
 
 def to_seconds(value: Duration, *, field: str) -> float:

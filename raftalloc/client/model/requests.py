@@ -21,7 +21,7 @@ from raftalloc.values.keywords import parse_enum, parse_keyword
 from raftalloc.values.quantities import Amount, parse_resources
 from raftalloc.values.selectors import OPERATORS, parse_selector
 from raftalloc.values.text import quote, show
-from raftalloc.values.times import Duration, to_duration_ms
+from raftalloc.values.times import Duration, to_duration_ms, to_wait_ms
 
 Item = TypeVar("Item")
 
@@ -135,7 +135,8 @@ class ResourceRequest:
         workflow_id: Workflow to attribute the usage to.
         priority: Scheduling priority.
         duration: Maximum lifetime of the allocation; 0 means until released.
-        wait: Maximum time in the queue; 0 means grant or reject immediately.
+        wait: Maximum time in the queue; 0 means grant or reject immediately. True, infinity
+            and "forever" wait until the request is granted.
         lease_ttl: Lease lifetime, at least 0.1 s; 0 means no lease. The manager renews the lease
             three times per TTL.
         agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`, or else
@@ -198,7 +199,7 @@ class ResourceRequest:
             on_preempt=_parse_on_preempt(self.on_preempt),
             duration_ms=to_duration_ms(self.duration, field="duration"),
             lease_ttl_ms=ttl_ms,
-            wait_ms=to_duration_ms(self.wait, field="wait"),
+            wait_ms=to_wait_ms(self.wait, field="wait"),
             policy=types_pb2.Policy.ValueType(
                 parse_enum(Policy, self.policy or Policy.DEFAULT, field="policy")
             ),

@@ -98,7 +98,7 @@ def test_unset_fields_are_omitted() -> None:
         ("duration", float("nan")),
         ("duration", 1e12),
         ("duration", "soon"),
-        ("wait", float("inf")),
+        ("wait", float("-inf")),
         ("lease_ttl", 0.05),
         ("count", 0),
         ("count", 10_001),
