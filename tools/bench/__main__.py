@@ -18,6 +18,7 @@ from raftalloc.memory import keep_freed_memory
 from tools.bench import guard
 from tools.bench.aged import aged
 from tools.bench.agents import agents
+from tools.bench.busy import busy
 from tools.bench.consensus import floor, raft
 from tools.bench.core import (
     kernel,
@@ -58,6 +59,7 @@ BENCHES: Final[dict[str, Bench]] = {
     for each in (
         floor,
         agents,
+        busy,
         fleet,
         unary,
         batch,
