@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import os
 import shutil
 import subprocess
@@ -102,6 +103,24 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if hasattr(config, "workerinput"):
         long = {i.path for i in items if any(map(i.get_closest_marker, ("slow", "cluster")))}
         items.sort(key=lambda item: item.path not in long)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _config_homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[str]]:
+    """Yield unused values for XDG_CONFIG_HOME. Shared fixtures run with the first."""
+    root = tmp_path_factory.mktemp("config-homes")
+    homes = (str(root / str(number)) for number in itertools.count())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", next(homes))
+        yield homes
+
+
+@pytest.fixture(autouse=True)
+def _own_config_home(_config_homes: Iterator[str]) -> Iterator[None]:
+    """Hide the saved connection and running allocators of the user and of other tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", next(_config_homes))
+        yield
 
 
 class Run(Protocol):

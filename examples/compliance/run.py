@@ -7,6 +7,7 @@ This needs no server, GPU, API key or network access:
 
 import itertools
 import multiprocessing
+import os
 import subprocess
 import sys
 import tempfile
@@ -86,7 +87,8 @@ def run_agent(agent, config, token, simulating):
 def main(directory):
     def raftalloc(*arguments):
         command = [sys.executable, "-m", "raftalloc.cli.main", *arguments]
-        subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL)
+        private = os.environ | {"XDG_CONFIG_HOME": str(directory)}  # Keep the cluster private.
+        subprocess.run(command, cwd=directory, env=private, check=True, stdout=subprocess.DEVNULL)
 
     fleet, config = (
         Path(__file__).resolve().with_name("fleet.yaml"),

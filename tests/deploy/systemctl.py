@@ -46,7 +46,7 @@ def start(unit, pid_file):
         line for file in settings["EnvironmentFile"] for line in Path(file).read_text().splitlines()
     ]
     # Each replica would otherwise spend a minute compiling into its empty cache.
-    environment = {"PATH": "/usr/bin:/bin", "NUMBA_DISABLE_JIT": "1"}
+    environment = {"PATH": "/usr/bin:/bin", "HOME": os.devnull, "NUMBA_DISABLE_JIT": "1"}
     environment |= dict(line.split("=", 1) for line in lines)
     (user,), (umask,) = settings["User"], settings["UMask"]
     for setting, parent in DIRECTORIES.items():
