@@ -1,33 +1,34 @@
 """Generate raftalloc/api/v1 and the plain client stubs: `python -m scripts.protos OUT`.
 
-The generator is pinned to an old version because its output runs on newer grpcio and protobuf, but
-not the reverse. Other mypy-protobuf versions fail with this grpcio-tools, so both are checked.
+Generated code runs on newer grpcio and protobuf, but not on older ones, so the generator is the one
+for protobuf 5, the oldest that the client supports. Its package requires that version too, although
+protoc does not use it. It is therefore installed on first use, without dependencies, in a directory
+of its own.
 """
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import tempfile
-from importlib.metadata import PackageNotFoundError, version
 from importlib.resources import files
 from pathlib import Path
 
 from scripts import stubs
 
-PINNED = {"grpcio-tools": "1.76.0", "mypy-protobuf": "5.1.0"}
+GRPCIO_TOOLS = "1.71.2"
 ROOT = Path(__file__).resolve().parent.parent
 PROTO_PATH = ROOT / "protos"
 
 
-def check_versions() -> None:
-    """Exit with an error unless the pinned generator versions are installed."""
-    for package, wanted in PINNED.items():
-        try:
-            found = version(package)
-        except PackageNotFoundError:
-            found = "not installed"
-        if found != wanted:
-            sys.exit(f"protos: {package} is {found}, must be {wanted}; pip install --group codegen")
+def install_generator() -> Path:
+    """Install grpcio-tools inside the virtual environment if needed, and return its directory."""
+    target = Path(sys.prefix, f"grpcio-tools-{GRPCIO_TOOLS}")
+    if not target.exists():
+        pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+        package = f"grpcio-tools=={GRPCIO_TOOLS}"
+        subprocess.run([*pip, "install", "--no-deps", "--target", target, package], check=True)
+    return target
 
 
 def generate(out: Path) -> int:
@@ -58,7 +59,7 @@ def generate(out: Path) -> int:
 
 def main() -> int:
     """Generate into the directory named on the command line."""
-    check_versions()
+    sys.path.insert(0, str(install_generator()))
     return generate(Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT)
 
 

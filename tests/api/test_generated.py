@@ -25,10 +25,11 @@ def generated(directory: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_regenerating_changes_nothing(tmp_path):
-    if importlib.util.find_spec("grpc_tools") is None:
+def test_regenerating_changes_nothing(tmp_path, monkeypatch):
+    monkeypatch.delenv("XDG_CONFIG_HOME")  # pip may need the user's settings.
+    if importlib.util.find_spec("mypy_protobuf") is None:
         assert os.environ.get("CI") != "true", "CI must install the codegen group"
-        pytest.skip("grpcio-tools is not installed: pip install --group codegen")
+        pytest.skip("mypy-protobuf is not installed: pip install --group codegen")
     subprocess.run(
         [sys.executable, "-m", "scripts.protos", str(tmp_path)],
         cwd=ROOT,

@@ -7,7 +7,7 @@ from raftalloc.api.v1 import ledger_pb2 as raftalloc_dot_api_dot_v1_dot_ledger__
 from raftalloc.api.v1 import rollups_pb2 as raftalloc_dot_api_dot_v1_dot_rollups__pb2
 from raftalloc.api.v1 import usage_pb2 as raftalloc_dot_api_dot_v1_dot_usage__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.71.2'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -20,7 +20,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in raftalloc/api/v1/usage_pb2_grpc.py depends on'
+        + f' but the generated code in raftalloc/api/v1/usage_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
