@@ -1,4 +1,4 @@
-"""Replay recorded workloads to evaluate scheduling (see docs/guides/replay.md).
+"""Replay recorded workloads to evaluate scheduling (see docs/guides/analyze.md).
 
     traces           read task and node CSV files and turn tasks into commands
     offline          drive the state machine in simulated time (start here)

@@ -1,4 +1,4 @@
-"""Build the JSON report of a replay (see docs/guides/replay.md)."""
+"""Build the JSON report of a replay (see docs/reference/traces.md)."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class RollupsRequest(_message.Message):
     @_builtins.property
     def measures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Required. The measures, such as `capacity`, `allocated` or `grants`. See
-        docs/guides/history.md.
+        docs/reference/reports.md.
         """
 
     @_builtins.property

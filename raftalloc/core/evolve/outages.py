@@ -1,6 +1,12 @@
 """Compensate for a gap in cluster time: an outage, a forward step, or the period that a restore lost.
 
-Leases and sessions are extended under every rules version, in `evolve.allocations`.
+Leases and sessions are extended under every rules version, in `evolve.allocations`. Durations, waits,
+bearer tokens and reservations keep their times. The rest depends on the kind of gap:
+
+                          outage                       step           restore
+    grace periods         extended, from one minute    extended       as for an outage
+    rate limits           refill                       do not refill  refill
+    budgets and reports   charged until work's end     not charged    not charged
 """
 
 from __future__ import annotations

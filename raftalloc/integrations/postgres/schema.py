@@ -1,4 +1,4 @@
-"""The exported tables and their creation. docs/guides/export.md describes the columns."""
+"""The exported tables and their creation. docs/reference/exports.md describes the columns."""
 
 from __future__ import annotations
 
