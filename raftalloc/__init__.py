@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
@@ -91,6 +92,7 @@ _EXPORT_MODULES = {
     "Client": "raftalloc.client.client",
     "Compacted": "raftalloc.errors",
     "ConfigError": "raftalloc.errors",
+    "GpuCard": "raftalloc.api.gpu_cards",
     "Constraint": "raftalloc.client.model.requests",
     "DataDirectoryError": "raftalloc.errors",
     "Elasticity": "raftalloc.client.model.pools",
@@ -160,6 +162,7 @@ __all__ = [
     "Forbidden",
     "GangLayout",
     "GangRole",
+    "GpuCard",
     "HistoryRecord",
     "InvalidRequest",
     "KindQuota",

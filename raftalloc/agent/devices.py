@@ -6,6 +6,7 @@ its instances are offered instead. The tests use a fake NVML, not hardware.
 
 from __future__ import annotations
 
+import math
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,14 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pynvml
 
+from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE, card_attributes
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 UNKNOWN_MODEL: Final = "nvidia"
-INDICES_ATTRIBUTE: Final = "gpu.indices"
-"""Node attribute that lists the `Gpu.index` of each registered device."""
+BUSY_PERCENT: Final = 10
+"""A GPU is in use from this share of its time or memory. An idle driver and a desktop need less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,12 @@ class Gpu:
     memory_bytes: int | None
     compute_capability: tuple[int, int] | None
     busy_percent: int | None
+    memory_used_bytes: int = 0
+
+    @property
+    def is_in_use(self) -> bool:
+        memory_percent = 100 * self.memory_used_bytes / (self.memory_bytes or math.inf)
+        return max(self.busy_percent or 0, memory_percent) >= BUSY_PERCENT
 
 
 def usable_gpus() -> list[Gpu]:
@@ -51,7 +59,7 @@ def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
     """Return node attributes. Each is the minimum over `gpus`, so `>=` holds for every device."""
     if not gpus:
         return {}
-    attributes = {INDICES_ATTRIBUTE: ",".join(gpu.index for gpu in gpus)}
+    attributes = card_attributes([gpu.index for gpu in gpus], [gpu.uuid for gpu in gpus])
     if len({gpu.model for gpu in gpus}) == 1:
         attributes["gpu.model"] = gpus[0].model
     if memory := min(gpu.memory_bytes or 0 for gpu in gpus):
@@ -78,6 +86,16 @@ def cuda_visible_devices(
         uuids.get(indices[number], indices[number]) if number < len(indices) else str(number)
         for number in numbers
     )
+
+
+def devices_in_use(node_attributes: Mapping[str, str]) -> list[int]:
+    """Return the numbers of this machine's registered devices that any process is using."""
+    registered = node_attributes.get(INDICES_ATTRIBUTE)
+    if not registered:
+        return []
+    in_use = {gpu.index for gpu in _all_gpus() if gpu.is_in_use}
+    indices = registered.split(",")[:DEVICES_PER_NODE_MAX]
+    return [number for number, index in enumerate(indices) if index in in_use]
 
 
 def busy_gpus(uuids: Sequence[str]) -> float | None:
@@ -146,6 +164,7 @@ def _read_gpu(index: int) -> Iterator[Gpu]:
             memory_bytes=None if memory is None else memory.total,
             compute_capability=_query(pynvml.nvmlDeviceGetCudaComputeCapability, parent),
             busy_percent=None if rates is None else rates.gpu,
+            memory_used_bytes=0 if memory is None else memory.used,
         )
 
 

@@ -12,9 +12,10 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.devices import INDICES_ATTRIBUTE
+from raftalloc.agent.devices import devices_in_use
 from raftalloc.agent.machine import Machine, discover
 from raftalloc.agent.registration import build_report, merge_node
+from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
@@ -72,6 +73,8 @@ class NodeAgent:
         self._sample_utilization = sample_utilization
         self._source = source
         self._registered_capacity: Mapping[str, int] = {}
+        self._registered_attributes: Mapping[str, str] = {}
+        self._reports_devices = True
         self._registration: fleet_pb2.RegisterNodeRequest | None = None
         self._interval_s = INTERVAL_S_MIN
         self._timeout_s = 0.0
@@ -115,6 +118,7 @@ class NodeAgent:
             request.merge.previous.CopyFrom(self._registration.merge.discovered)
         response = await merge_node(self._client, request)
         self._registration, self._registered_capacity = request, dict(response.node.capacity)
+        self._registered_attributes = dict(response.node.attributes)
         self._timeout_s = response.heartbeat_timeout_ms / 1000
         self._interval_s = heartbeat_interval(self._timeout_s)
         _log.info("registered node %s with capacity %s", request.node_id, self._registered_capacity)
@@ -184,18 +188,29 @@ class NodeAgent:
             shares = await asyncio.to_thread(
                 self._sample_utilization, self._registered_capacity, now
             )
-            if shares:
-                request.measured.add(node_id=self.node_id, shares=shares)
+            busy = []
+            if self._reports_devices and INDICES_ATTRIBUTE in self._registered_attributes:
+                busy = await asyncio.to_thread(devices_in_use, self._registered_attributes)
+            if shares or busy:
+                request.measured.add(node_id=self.node_id, shares=shares, busy_devices=busy)
         timeout = max(self._timeout_s - self._interval_s, RETRY_MARGIN_S) / 2
-        response = await self._client.fleet.heartbeat_in_background(
-            request, ttl=self._timeout_s, timeout=timeout
-        )
+        try:
+            response = await self._client.fleet.heartbeat_in_background(
+                request, ttl=self._timeout_s, timeout=timeout
+            )
+        except InvalidRequest:
+            if not any(load.busy_devices for load in request.measured):
+                raise
+            self._reports_devices = False  # A server before 0.4.0 lacks the field.
+            await self._heartbeat()
+            return
         if response.unknown_node_ids:
             _log.warning("node %s is no longer registered; registering again", self.node_id)
             await self.register()
 
     async def _register_if_changed(self) -> None:
         """Pick up changes such as added memory or a lowered cgroup limit."""
+        self._reports_devices = True  # The cluster may have been upgraded.
         assert self._registration is not None, "the loop starts after the first registration"
         old = self._registration.merge.discovered
         new = (await self._discover()).merge.discovered

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.handles.tracking import Move
@@ -52,6 +53,8 @@ class SyncAllocation:
     node_id: str
     suppliers: Mapping[str, str]
     devices: tuple[int, ...]
+    gpus: tuple[GpuCard, ...]
+    cuda_visible_devices: str
     fencing_token: int
     granted_at: datetime | None
     expires_at: datetime | None

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from tests.agent.fake_nvml import cards  # noqa: F401 - fixture
+
 
 @pytest.fixture
 def fake_host(tmp_path, monkeypatch):

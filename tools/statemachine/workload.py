@@ -689,7 +689,10 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     c.MeasureNode: (
         6,
         lambda w: c.MeasureNode(
-            w.pick(*NODES), w.pick((), (("cpu", 100),), (("cpu", 950),)), w.period()
+            w.pick(*NODES),
+            w.pick((), (("cpu", 100),), (("cpu", 950),)),
+            w.period(),
+            w.pick(0, 1, 5),
         ),
     ),
     c.SetQuota: (

@@ -334,18 +334,22 @@ class Device(_message.Message):
 
     MODEL_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
+    BUSY_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     used: _builtins.int
     """The allocated fraction in thousandths, from 0 to 1000."""
+    busy: _builtins.bool
+    """Whether the node last reported it in use while it had no allocation. Placement avoids it."""
     def __init__(
         self,
         *,
         model: _builtins.str = ...,
         used: _builtins.int = ...,
+        busy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "model", b"model", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -800,6 +804,7 @@ class NodeUse(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
+    BUSY_DEVICES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The reporting node. It must appear in `node_ids` and cannot be a provider."""
     @_builtins.property
@@ -808,15 +813,20 @@ class NodeUse(_message.Message):
         not have are ignored.
         """
 
+    @_builtins.property
+    def busy_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the GPUs that some process is using. Ignored before rules version 4."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         shares: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        busy_devices: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,7 +32,9 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.cards import CardReader
     from raftalloc.client.handles.keepalive import KeepAlive
     from raftalloc.client.handles.monitor import AllocationMonitor
     from raftalloc.client.rpc.loop_thread import LoopThread
@@ -63,6 +65,7 @@ class HandleOwner(Protocol):
 
     client: Client
     keep_alive: KeepAlive
+    card_reader: CardReader
     monitor: AllocationMonitor
     limiters: LimiterRegistry
     cleanups: CleanupTasks
@@ -138,6 +141,7 @@ class Allocation:
             self._tracker = AllocationTracker(
                 session.client,
                 session.keep_alive,
+                session.card_reader,
                 messages[0],
                 on_update=self._notify_waiters,
                 on_move=self._on_move,
@@ -224,8 +228,18 @@ class Allocation:
 
     @property
     def devices(self) -> tuple[int, ...]:
-        """Indexes of the assigned GPUs on the node."""
+        """The node's device numbers for the assigned GPUs. See `gpus` for the physical cards."""
         return tuple(self._message.devices)
+
+    @property
+    def gpus(self) -> tuple[GpuCard, ...]:
+        """The physical cards behind `devices`. Raises `RaftallocError` if the node was unreadable."""
+        return self._trackers[0].cards if self.members else ()
+
+    @property
+    def cuda_visible_devices(self) -> str:
+        """The value of `CUDA_VISIBLE_DEVICES` that selects `gpus` on their machine; empty for none."""
+        return ",".join(card.cuda_name for card in self.gpus)
 
     @property
     def fencing_token(self) -> int:
@@ -339,6 +353,7 @@ class Allocation:
                 resources=demand,
             )
             member._update((await self._client.allocator.resize(request)).allocation)
+        await self._read_cards()
 
     @_on_session_loop
     async def report_use(
@@ -491,6 +506,11 @@ class Allocation:
             self._guard = LossGuard(lambda: self.lost)
         if on_notice is not None:
             self._listen(NoticeCallback(self._has_notice, lambda: on_notice(self)).check)
+
+    async def _read_cards(self) -> None:
+        with_gpus = [tracker for tracker in self._trackers if tracker.message.devices]
+        if with_gpus:
+            await asyncio.gather(*(tracker.read_cards(tracker.message) for tracker in with_gpus))
 
     def _has_notice(self) -> bool:
         return any(each.is_held and each.message.preempt_ms for each in self._trackers)

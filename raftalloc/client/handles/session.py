@@ -12,6 +12,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles import nesting
 from raftalloc.client.handles.acquire import LEASE_EXPIRED, Acquirer, Decision
 from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.cards import CardReader
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.holders import name_holders
 from raftalloc.client.handles.keepalive import KeepAlive
@@ -53,6 +54,7 @@ class Session:
         self.keep_alive = KeepAlive(
             lambda request, ttl: client.allocator.renew_in_background(request, ttl=ttl, timeout=ttl)
         )
+        self.card_reader = CardReader(client)
         self.monitor = AllocationMonitor(client)
         self.limiters = LimiterRegistry(client.throttle, outage_timeout=timeout)
         self.thread = thread
@@ -73,7 +75,13 @@ class Session:
         sent: Awaitable[allocator_pb2.AllocateResponse] | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        return self._to_handle(await self._decide(request, sent, always_name_holders=False))
+        allocation = self._to_handle(await self._decide(request, sent, always_name_holders=False))
+        try:
+            await allocation._read_cards()
+        except BaseException:
+            await discard(allocation)
+            raise
+        return allocation
 
     def _to_handle(self, decision: Decision) -> Allocation:
         allocation = Allocation(
@@ -115,6 +123,7 @@ class Session:
             _check_grant(request, decision)
             if decision.replayed and request.lease_ttl_ms:
                 await allocation.renew()  # The first attempt's lease may be about to expire.
+            await allocation._read_cards()
         except BaseException:
             await discard(allocation)
             raise
@@ -130,6 +139,7 @@ class Session:
         allocations = [
             Allocation(self, [message]) async for message in self.client.allocator.list_all(request)
         ]
+        await asyncio.gather(*(each._read_cards() for each in allocations if each.devices))
         for allocation in allocations if keep_alive else ():
             allocation.keep()
         return allocations

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from datetime import datetime
 
+    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.cards import CardReader, Cards
     from raftalloc.client.handles.keepalive import KeepAlive
 
 ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED", "UNKNOWN_ALLOCATION")
@@ -67,6 +69,7 @@ class AllocationTracker:
         self,
         client: Client,
         keep_alive: KeepAlive,
+        card_reader: CardReader,
         message: types_pb2.Allocation,
         *,
         on_update: Callable[[], None],
@@ -79,6 +82,8 @@ class AllocationTracker:
         """
         self._client = client
         self._keep_alive = keep_alive
+        self._card_reader = card_reader
+        self._cards_by_node: dict[str, Cards] = {}
         self._on_update = on_update
         self._on_move = on_move
         self._on_loss = on_loss
@@ -107,6 +112,24 @@ class AllocationTracker:
     def is_held(self) -> bool:
         """Whether the holder still wants the allocation, and it is not known to have ended."""
         return not (self._release_requested or self._has_ended)
+
+    @property
+    def cards(self) -> tuple[GpuCard, ...]:
+        """The cards of the current allocation. Raises the error that prevented reading them."""
+        if not self.message.devices:
+            return ()
+        cards = self._cards_by_node.get(self.message.node_id, ())
+        if not isinstance(cards, RaftallocError) and max(self.message.devices) >= len(cards):
+            problem = f"the GPUs of allocation {self.message.id} are unknown on its node"
+            raise Rejected("NODE_STATE", problem, remedy="get a new handle with allocations_of")
+        if isinstance(cards, RaftallocError):
+            raise cards
+        return tuple(cards[device] for device in self.message.devices)
+
+    async def read_cards(self, message: types_pb2.Allocation) -> None:
+        """Prepare `cards` for an allocation that is, or is about to become, the current one."""
+        if message.devices:
+            self._cards_by_node[message.node_id] = await self._card_reader.read(message)
 
     def start_renewing(self) -> None:
         allocation_id = self.message.id
@@ -139,6 +162,8 @@ class AllocationTracker:
         allocation = latest = await self._get_or_placeholder(current_id)
         while latest.replacement_id:
             latest = await self._get_or_placeholder(latest.replacement_id)
+        if latest.id != current_id:
+            await self.read_cards(latest)
         previous_is_live = (
             self.previous is not None
             and (await self._get_or_placeholder(self.previous.id)).state in _LIVE_STATES
@@ -218,6 +243,7 @@ class AllocationTracker:
                 error,
             )
             return
+        await self.read_cards(allocation)
         if (
             allocation.state in _LIVE_STATES
             and not self._release_requested

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import NodeMeasured, NodeThrottled, NodeUnthrottled
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.allocations.table import pack_devices
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 
@@ -38,12 +41,22 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
         excess = capacity * share // FULL_UTILIZATION - fleet.matrix.used.item(row, column)
         if excess > 0:
             excess_by_kind.append((kind, excess))
-    if shares and command.valid_ms:
+    busy = used_from_outside(state, row, command.busy_devices)
+    if (shares or busy) and command.valid_ms:
         until_ms = state.now_ms + command.valid_ms
-        yield NodeMeasured(command.node_id, tuple(shares), tuple(excess_by_kind), until_ms)
+        yield NodeMeasured(command.node_id, tuple(shares), tuple(excess_by_kind), until_ms, busy)
     elif row in fleet.load_reports.by_row:
         yield NodeMeasured(command.node_id)
     return Outcome(DONE)
+
+
+def used_from_outside(state: State, row: int, busy_devices: int) -> int:
+    """Narrow a mask of a node's busy GPUs to those without an allocation that would explain it."""
+    if not (busy_devices and state.rules.busy_devices):
+        return 0
+    fleet = state.fleet
+    unallocated = np.flatnonzero(fleet.model_mask(())[row] & (fleet.device_used[row] == 0))
+    return busy_devices & pack_devices(unallocated.tolist())
 
 
 def build_throttling_event(state: State, node_id: str) -> NodeThrottled | NodeUnthrottled:

@@ -12,7 +12,7 @@ def apply_load_report(state: State, event: NodeMeasured) -> None:
     row = state.fleet.row(event.node_id)
     reports = state.fleet.load_reports
     assert row >= 0, "load report for an unknown node"
-    if event.shares:
+    if event.shares or event.busy_devices:
         shape = state.fleet.matrix.free.shape
         reports.record(row, event, state.kinds.columns(event.beyond), shape)
         state.deadlines.push(event.until_ms, TimerType.LOAD_REPORT, event.node_id)

@@ -479,11 +479,13 @@ class MeasureNode:
     """Report a node's measured load, valid for `valid_ms`.
 
     `shares` is the utilization of each kind in thousandths. An empty vector clears the report.
+    `busy_devices` has one bit for each GPU that some process is using, as `pack_devices` sets them.
     """
 
     node_id: str
     shares: Vector
     valid_ms: int
+    busy_devices: int = 0
 
 
 @dataclass(frozen=True, slots=True)

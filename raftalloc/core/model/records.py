@@ -172,6 +172,7 @@ class Node:
     discovered: tuple[tuple[str, str], ...] = ()
     overrides: tuple[str, ...] = ()
     moved: bool = False
+    busy_devices: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,6 +100,9 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         costs.SetPrices: ("prices.effective_ms", "token_prices.model", "token_prices.effective_ms", "timezone"),
         commands.TakeLead: ("step",),
     },
+    RULES_4: {
+        commands.MeasureNode: ("busy_devices",),
+    },
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
@@ -102,6 +104,15 @@ class FreeCapacity:
             clone.members_by_node = self.members_by_node.copy()
         clone.fragmentation_memo = None
         return clone
+
+    def without_devices(self, devices_by_row: dict[int, list[int]]) -> FreeCapacity:
+        """Return a read-only view in which these GPUs have nothing free."""
+        view = copy.copy(self)
+        view.device_free = self.device_free.copy()
+        view.fragmentation_memo = None
+        for row, devices in work.counted(devices_by_row.items(), 2):
+            view.device_free[row, devices] = np.minimum(view.device_free[row, devices], 0)
+        return view
 
     def take(self, demand: Demand, placement: Placement) -> None:
         """Subtract a placement. Call this only on a copy."""

@@ -9,6 +9,8 @@
 So the selected rows have capacity for the member's whole duration. For the default policy,
 `best_fit` does steps 1 and 2 in one compiled loop.
 
+If nodes report GPUs in use without an allocation, the search first runs without those GPUs.
+
 Among providers, `worst_fit` and `spread` choose the one with the most free capacity, `first_fit`
 the first, and other policies the one with the least.
 """
@@ -51,6 +53,16 @@ def place(
 
     `allowed_nodes` is an optional `(rows,)` mask that restricts the search.
     """
+    if demand.gpu and state.fleet.load_reports.busy_devices:
+        idle = capacity.without_devices(state.fleet.load_reports.busy_devices)
+        if placement := _place_on(state, idle, demand, end_ms, allowed_nodes):
+            return placement
+    return _place_on(state, capacity, demand, end_ms, allowed_nodes)
+
+
+def _place_on(
+    state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, allowed_nodes: Mask | None
+) -> Placement | None:
     suppliers: dict[int, int] = {}
     for column, amount in demand.provider_parts:
         row = choose_provider(state, capacity, demand, column, amount, end_ms)

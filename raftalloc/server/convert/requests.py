@@ -36,6 +36,7 @@ from raftalloc.core.model.quantities import (
     format_quantity,
     kind_scope,
 )
+from raftalloc.core.state.allocations.table import pack_devices
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -615,6 +616,20 @@ def parse_measurements(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[st
             )
         parsed[load.node_id] = dict(_parse_load(f"{field}.shares", load.shares))
     return parsed
+
+
+def parse_busy_devices(request: fleet_pb2.HeartbeatRequest) -> dict[str, int]:
+    """Return a mask of the busy GPUs of each node that reports any."""
+    masks = {}
+    for index, load in enumerate(request.measured):
+        if load.busy_devices:
+            field = f"measured[{index}].busy_devices"
+            validation.max_items(field, load.busy_devices, DEVICES_PER_NODE_MAX)
+            masks[load.node_id] = pack_devices(
+                validation.int_in_range(field, device, 0, DEVICES_PER_NODE_MAX - 1)
+                for device in load.busy_devices
+            )
+    return masks
 
 
 def parse_measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:

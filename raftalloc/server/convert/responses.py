@@ -260,7 +260,10 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
         capacity=dict(record.capacity),
         used=dict(record.used),
         reserved=dict(record.held),
-        devices=[fleet_pb2.Device(model=model, used=used) for model, used in record.devices],
+        devices=[
+            fleet_pb2.Device(model=model, used=used, busy=number in record.busy_devices)
+            for number, (model, used) in enumerate(record.devices)
+        ],
         attributes=dict(record.attributes),
         static=record.static,
         drain_deadline_ms=record.deadline_ms,

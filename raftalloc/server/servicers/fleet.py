@@ -136,7 +136,7 @@ class FleetServicer:
                 remedy = "report measured load only for nodes"
                 raise InvalidRequest(f"measured[{index}].node_id", problem, remedy)
         unowned = check_reported(self._engine.state, call.authority, (*node_ids, *measured))
-        unknown = self._ticker.heartbeat(node_ids, measured)
+        unknown = self._ticker.heartbeat(node_ids, measured, requests.parse_busy_devices(request))
         await self._claim(unowned, call)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)
 

@@ -14,6 +14,7 @@ Load changes constantly, so reports are reduced before they reach the log:
 
 Throttling thresholds take precedence: values are not rounded while one is set, and a report that
 starts or ends throttling goes to the front of the next entry, however small or recent the change.
+So does a report that changes which GPUs are in use without an allocation.
 
 The whole fleet therefore costs at most six entries a minute. Logged values are read from the state,
 so a new leader continues where the previous one stopped.
@@ -23,6 +24,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.decide.node_load import used_from_outside
 from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import (
@@ -42,7 +44,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from raftalloc.core.model.events import EventRecord
-    from raftalloc.core.model.quantities import Vector
     from raftalloc.core.model.records import Node
     from raftalloc.core.state.fleet.matrix import Column
     from raftalloc.core.state.root import State
@@ -155,7 +156,7 @@ class LoadReports:
     """Load reports waiting to be logged: threshold crossings first, then the oldest."""
 
     def __init__(self) -> None:
-        self._pending: dict[str, Vector] = {}
+        self._pending: dict[str, MeasureNode] = {}
         self._crossings: set[str] = set()
         self._next_flush_at = 0.0
 
@@ -164,7 +165,14 @@ class LoadReports:
         self._pending.clear()
         self._crossings.clear()
 
-    def record(self, state: State, now_ms: int, node_id: str, shares: Mapping[str, int]) -> None:
+    def record(
+        self,
+        state: State,
+        now_ms: int,
+        node_id: str,
+        shares: Mapping[str, int],
+        busy_devices: int = 0,
+    ) -> None:
         """Queue a node's report if it is worth logging."""
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_node[row]:
@@ -175,22 +183,26 @@ class LoadReports:
             kind: share for kind, share in shares.items() if _is_offered(offered, columns(kind))
         }
         event = state.fleet.load_reports.by_row.get(row)
+        busy = used_from_outside(state, row, busy_devices)
+        has_new_busy = busy != (event.busy_devices if event else 0)
         logged = dict(event.shares) if event else {}
         age_ms = now_ms - (event.until_ms - REPORT_TTL_MS) if event else REPORT_TTL_MS
         is_due = age_ms >= NODE_INTERVAL_MS and (
-            _has_changed(logged, reported) or (reported and age_ms > REPORT_TTL_MS // 2)
+            _has_changed(logged, reported) or ((reported or busy) and age_ms > REPORT_TTL_MS // 2)
         )
         settings = state.queue.settings
         throttled_by = state.fleet.throttled_by(row)
         self._crossings.discard(node_id)
-        if exceeded_thresholds(settings, reported, throttled_by) != throttled_by:
+        if has_new_busy or exceeded_thresholds(settings, reported, throttled_by) != throttled_by:
             self._crossings.add(node_id)
         elif not is_due:
             self._pending.pop(node_id, None)
             return
         if not (settings.cpu_threshold or settings.memory_threshold):
             reported = {kind: quantize(share) for kind, share in reported.items()}
-        self._pending[node_id] = tuple(sorted(reported.items()))
+        self._pending[node_id] = MeasureNode(
+            node_id, tuple(sorted(reported.items())), REPORT_TTL_MS, busy
+        )
 
     def due_in(self, now: float) -> float | None:
         """Return the seconds until the next flush, or None if no reports are pending."""
@@ -203,9 +215,7 @@ class LoadReports:
         self._next_flush_at = now + FLUSH_INTERVAL_SECONDS
         chosen = sorted(self._pending, key=lambda each: each not in self._crossings)[:REPORTS_MAX]
         self._crossings.difference_update(chosen)
-        return [
-            MeasureNode(node_id, self._pending.pop(node_id), REPORT_TTL_MS) for node_id in chosen
-        ]
+        return [self._pending.pop(node_id) for node_id in chosen]
 
 
 def quantize(share: int) -> int:

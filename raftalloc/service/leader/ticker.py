@@ -89,12 +89,15 @@ class Ticker:
         return self._proposer.is_active_leader
 
     def heartbeat(
-        self, node_ids: Sequence[str], measured: Mapping[str, Mapping[str, int]] = _NO_REPORTS
+        self,
+        node_ids: Sequence[str],
+        measured: Mapping[str, Mapping[str, int]] = _NO_REPORTS,
+        busy_devices: Mapping[str, int] | None = None,
     ) -> list[str]:
         """Record node heartbeats and return the ids that are not registered.
 
-        `measured` maps node id to resource kind to utilization, in thousandths of capacity. Raises
-        `NotLeader` or `NoLeader`.
+        `measured` maps node id to resource kind to utilization, in thousandths of capacity.
+        `busy_devices` has a mask of GPUs for some of those nodes. Raises `NotLeader` or `NoLeader`.
         """
         if not self._check_leadership():
             leader_id = self._consensus.leader_id
@@ -106,7 +109,7 @@ class Ticker:
             self._heartbeats.record(node_id, now)
         state = self._engine.state
         if measured:
-            self._record_load(state, measured, now)
+            self._record_load(state, measured, busy_devices or {}, now)
         return [
             node_id
             for node_id in node_ids
@@ -114,12 +117,16 @@ class Ticker:
         ]
 
     def _record_load(
-        self, state: State, measured: Mapping[str, Mapping[str, int]], now: float
+        self,
+        state: State,
+        measured: Mapping[str, Mapping[str, int]],
+        busy_devices: Mapping[str, int],
+        now: float,
     ) -> None:
         had_pending = self._reports.due_in(now) is not None
         now_ms = self._cluster_clock.now_ms()
         for node_id, shares in measured.items():
-            self._reports.record(state, now_ms, node_id, shares)
+            self._reports.record(state, now_ms, node_id, shares, busy_devices.get(node_id, 0))
         if not had_pending and self._reports.due_in(now) is not None:
             self.wake()
 

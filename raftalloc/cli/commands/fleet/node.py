@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.agent.registration import find_node, merge_node
+from raftalloc.api.gpu_cards import UUIDS_PREFIX, list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
@@ -386,18 +387,28 @@ def _print_node(node: fleet_pb2.Node) -> None:
     if node.measured:
         output.print_line(f"measurements valid until {output.format_time(node.measured_until_ms)}")
     if node.devices:
-        devices = [
-            (str(number), device.model, f"{device.used / 10:g} %")
-            for number, device in enumerate(node.devices)
-        ]
-        out.print(output.table("", ("DEVICE#", "MODEL", "USED#"), devices))
+        _print_devices(node)
     for key, value in sorted(node.attributes.items()):
-        output.print_line(f"{key}={value}")
+        if not key.startswith(UUIDS_PREFIX):
+            output.print_line(f"{key}={value}")
     for label, taints in (("taint", node.taints), ("soft taint", node.soft_taints)):
         for key, value in sorted(taints.items()):
             output.print_line(f"{label} {key}={value}")
     if node.overrides:
         output.print_line(f"overrides of discovery: {', '.join(node.overrides)}")
+
+
+def _print_devices(node: fleet_pb2.Node) -> None:
+    cards = list_cards(node)
+    rows = [
+        (str(number), card.index, card.model, f"{device.used / 10:g} %", card.cuda_name)
+        for number, (device, card) in enumerate(zip(node.devices, cards, strict=True))
+    ]
+    columns = ("DEVICE#", "CARD#", "MODEL", "USED#", "CUDA_VISIBLE_DEVICES")
+    output.console().print(output.table("", columns, rows))
+    for card in cards:
+        if card.busy:
+            output.print_line(f"card {card.index} is in use by a process without an allocation")
 
 
 def parse_capacity(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:

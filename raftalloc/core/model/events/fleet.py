@@ -115,12 +115,14 @@ class NodeMeasured:
         shares: Utilization per kind, in thousandths; empty clears the report.
         beyond: Measured usage in excess of the amounts allocated at the time.
         until_ms: Time when the report expires.
+        busy_devices: A 64-bit mask of the GPUs that were in use without an allocation.
     """
 
     node_id: str
     shares: Vector = ()
     beyond: Vector = ()
     until_ms: int = 0
+    busy_devices: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ import numpy as np
 
 from raftalloc.core.model.events import NodeMeasured, QueueSet
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.fleet.matrix import Column
 
 if TYPE_CHECKING:
@@ -60,10 +61,12 @@ def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: 
 class LoadReports:
     """The current report of each fleet row, and a derived (rows, kinds) array of excess load."""
 
-    __slots__ = ("_excess", "_row_counts", "by_row")
+    __slots__ = ("_excess", "_row_counts", "busy_devices", "by_row")
 
     def __init__(self) -> None:
         self.by_row: dict[int, NodeMeasured] = {}
+        self.busy_devices: dict[int, list[int]] = {}
+        """The GPUs in use without an allocation, for the rows that have any."""
         self._excess: Column = np.zeros((0, 0), np.int64)
         self._row_counts: dict[int, int] = {}  # By column: the rows that have excess load.
 
@@ -91,6 +94,8 @@ class LoadReports:
         """
         self.discard(row)
         self.by_row[row] = event
+        if event.busy_devices:
+            self.busy_devices[row] = unpack_devices(event.busy_devices)
         self._resize(shape)
         for column, amount in excess.items():
             self._excess[row, column] = amount
@@ -100,6 +105,7 @@ class LoadReports:
         """Drop a row's report and its excess load, if it has a report."""
         if self.by_row.pop(row, None) is None:
             return
+        self.busy_devices.pop(row, None)
         for column in np.flatnonzero(self._excess[row]).tolist():
             self._excess[row, column] = 0
             self._row_counts[column] -= 1

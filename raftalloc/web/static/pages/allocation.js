@@ -72,7 +72,7 @@ function details(allocation) {
     ["Resources", Object.keys(allocation.resources).length > 0 && demand(allocation)],
     ...requestFacts(allocation),
     ["Node", nodeLink(node_id)],
-    ["GPUs", devices.join(", ")],
+    ["GPU device numbers", devices.join(", ")],
     ["Providers", providers.length > 0 && h("span.chips", providers.map(nodeLink))],
     ["Reservation", reservation_id && link("reservations", { q: reservation_id }, String(reservation_id))],
     ["Queue position", allocation.position],

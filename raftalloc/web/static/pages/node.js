@@ -57,14 +57,15 @@ function details(node) {
 }
 
 function devices(node, allocations) {
-  const card = ({ model, used }, number) => {
+  const indices = node.attributes["gpu.indices"]?.split(",") ?? [];
+  const card = ({ model, used, busy }, number) => {
     const holders = allocations.filter((allocation) => allocation.devices.includes(number));
     return h(
       "div.device",
-      h("div", h("strong", `GPU ${number}`), " ", muted(h("bdi", model))),
+      h("div", h("strong", `GPU ${indices[number] ?? number}`), " ", muted(h("bdi", model))),
       meter(DEVICE_UNITS, [[used, "used"]]),
       holders.map((holder) => h("small.name", allocationLink(holder.id), " ", h("bdi", holder.agent_id))),
-      !used && h("small.muted", "free"),
+      !used && h("small.muted", busy ? "in use without an allocation" : "free"),
     );
   };
   return h("div.devices", node.devices.map(card));

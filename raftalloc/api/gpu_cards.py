@@ -1,0 +1,75 @@
+"""Map a node's device numbers, which count from 0, to the cards that its machine offered.
+
+Discovery records the cards in node attributes. If only cards 2 and 3 are offered, `gpu.indices` is
+"2,3", and device 0 is card 2. The UUIDs fill `gpu.uuids.0`, `gpu.uuids.1` and so on, because one
+value is too short for all of them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.api.v1 import fleet_pb2
+
+INDICES_ATTRIBUTE: Final = "gpu.indices"
+UUIDS_PREFIX: Final = "gpu.uuids."
+_UUIDS_PER_ATTRIBUTE: Final = 6
+
+
+@dataclass(frozen=True, slots=True)
+class GpuCard:
+    """A physical GPU or MIG instance.
+
+    Attributes:
+        index: The number shown by nvidia-smi, or `GPU:INSTANCE` for a MIG instance. On a node that
+            was registered by hand, it is the device number.
+        uuid: The driver's UUID, or empty if the node has not reported it.
+        model: The model name.
+        busy: Whether a process without an allocation was using it at the node's last report.
+    """
+
+    index: str
+    uuid: str
+    model: str
+    busy: bool
+
+    @property
+    def cuda_name(self) -> str:
+        """Its entry in `CUDA_VISIBLE_DEVICES`: the UUID if known, as CUDA may order cards differently."""
+        return self.uuid or self.index
+
+
+def card_attributes(indices: Sequence[str], uuids: Sequence[str]) -> dict[str, str]:
+    """Return the attributes that record a machine's cards, given in device order."""
+    attributes = {INDICES_ATTRIBUTE: ",".join(indices)}
+    for number, start in enumerate(range(0, len(uuids), _UUIDS_PER_ATTRIBUTE)):
+        attributes[f"{UUIDS_PREFIX}{number}"] = ",".join(
+            uuids[start : start + _UUIDS_PER_ATTRIBUTE]
+        )
+    return attributes
+
+
+def list_cards(node: fleet_pb2.Node) -> tuple[GpuCard, ...]:
+    """Return the card behind each of a node's devices."""
+    recorded = node.attributes.get(INDICES_ATTRIBUTE, "")
+    indices = dict(enumerate(recorded.split(","))) if recorded else {}
+    # An operator who overrides the indices leaves the discovered UUIDs out of step.
+    is_overridden = f"attributes.{INDICES_ATTRIBUTE}" in node.overrides
+    uuids = {} if is_overridden else dict(enumerate(_read_uuids(node.attributes)))
+    return tuple(
+        GpuCard(indices.get(number, str(number)), uuids.get(number, ""), device.model, device.busy)
+        for number, device in enumerate(node.devices)
+    )
+
+
+def _read_uuids(attributes: Mapping[str, str]) -> list[str]:
+    uuids: list[str] = []
+    number = 0
+    while value := attributes.get(f"{UUIDS_PREFIX}{number}"):
+        uuids += value.split(",")
+        number += 1
+    return uuids
