@@ -89,7 +89,16 @@ class RequestOptions:
             "--constraint",
             "-c",
             metavar="KEY=A,B",
-            help="Node selector, such as zone=a,b or 'zone notin (c)' or 'generation>=3' or nvme; repeatable.",
+            help="Node selector, such as zone=a,b or 'zone notin (c)' or 'generation>=3' or nvme; repeatable. "
+            "Without node resources, it selects providers.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = None
+    provider: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Take the kinds that this provider offers from it alone; repeatable.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -195,6 +204,8 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
         on_preempt=options.on_preempt.message,
         terms=parse_terms(options.pool, options.term or []),
     )
+    if options.provider:
+        request.terms.providers.extend(options.provider)
     for role in request.terms.roles:
         role.constraints.extend(request.constraints)
         role.tolerations.extend(request.terms.tolerations)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -17,7 +19,7 @@ from raftalloc.client.handles.pinning import (
 )
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.placement import Terms
+from raftalloc.client.model.placement import Terms, check_providers
 from raftalloc.client.model.requests import (
     Constraints,
     Policy,
@@ -27,8 +29,8 @@ from raftalloc.client.model.requests import (
 )
 from raftalloc.core.model.constraints import NODE_ID_KEY
 from raftalloc.core.model.quantities import BASE_KINDS
-from raftalloc.core.model.rules import RULES_3
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.core.model.rules import RULES_3, RULES_4
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.values.keywords import suggest
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
@@ -38,8 +40,10 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 _REQUEST_FIELDS: Final = tuple(field.name for field in fields(ResourceRequest))
-_OWN_OPTIONS: Final = ("local", "node_id", "pool", "cancel_on_loss", "on_notice")
+_OWN_OPTIONS: Final = ("local", "node_id", "pool", "provider", "cancel_on_loss", "on_notice")
 _OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
+
+_log = logging.getLogger(__name__)
 
 
 class AcquireOptions(TypedDict, total=False):
@@ -76,6 +80,7 @@ class AcquireOptions(TypedDict, total=False):
     local: bool
     node_id: str | None
     pool: str | None
+    provider: str | Sequence[str] | None
     cancel_on_loss: bool
 
 
@@ -90,9 +95,12 @@ def build_message(resources: object, options: Mapping[str, Any]) -> allocator_pb
             raise InvalidRequest("pool", "differs from terms.pool", "pass only one of them")
         message.terms.pool = pool
     if node_id := check_name(options.get("node_id"), field="node_id", optional=True):
-        if not needs_node(message):
-            raise InvalidRequest("node_id", "does not apply to provider resources", "omit it")
-        pin(message, NODE_ID_KEY, node_id)
+        if needs_node(message):
+            pin(message, NODE_ID_KEY, node_id)
+        else:
+            message.terms.providers.append(node_id)
+    if options.get("provider") is not None:
+        message.terms.providers.extend(check_providers(options["provider"], "provider"))
     if check_bool(options.get("local", False), "local") and needs_node(message):
         pin(message, HOSTNAME_KEY, os.uname().nodename)
     return message
@@ -125,6 +133,16 @@ async def check_pins(
                 "node_id",
                 "upgrade every replica, then run `raftalloc admin raise-rules 3` or call raise_rules()",
             ) from None
+
+
+async def warn_of_ignored_constraints(client: Client) -> None:
+    """Warn if the cluster's rules do not yet apply constraints to providers."""
+    with suppress(RaftallocError):
+        if (await client.admin.status()).rules_version < RULES_4:
+            _log.warning(
+                "this cluster ignores the constraints of a request without node resources; "
+                "run `raftalloc admin raise-rules 4` or call raise_rules()"
+            )
 
 
 def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceRequest:

@@ -11,13 +11,19 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.pinning import needs_node
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
 )
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.manager.acquire_options import AcquireOptions, build_message, check_pins
+from raftalloc.manager.acquire_options import (
+    AcquireOptions,
+    build_message,
+    check_pins,
+    warn_of_ignored_constraints,
+)
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.sync_handles import SyncAllocation
@@ -29,6 +35,8 @@ if TYPE_CHECKING:
 
 class AllocationMixin(ManagerBase):
     """`ResourceManager` documents the units and errors of these methods."""
+
+    _has_checked_rules = False
 
     @overload
     def acquire(
@@ -76,6 +84,7 @@ class AllocationMixin(ManagerBase):
             local: Use this machine's node, found by its `hostname` attribute.
             node_id: Use this node. Requires rules version 3.
             pool: Use only nodes in this pool.
+            provider: Use this provider, or one of a list, for the kinds that it offers.
             cancel_on_loss: Cancel the `async with` block if the allocation is lost, and raise
                 `AllocationLost`. Blocking code cannot be cancelled, and raises when the block ends.
             on_notice: A function or coroutine function that receives the allocation when it gets a
@@ -195,6 +204,9 @@ class AllocationMixin(ManagerBase):
     ) -> Allocation:
         connection = self._connect()
         session = connection.background
+        if message.constraints and not (self._has_checked_rules or needs_node(message)):
+            self._has_checked_rules = True
+            await session.call(warn_of_ignored_constraints(session.client))
         try:
             allocation = await connection.thread.call(session.acquire(message), discard)
         except Rejected as error:

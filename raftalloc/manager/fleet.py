@@ -64,7 +64,8 @@ class FleetMixin(ManagerBase):
             attributes=dict(attributes or {}),
             static=static,
         )
-        await self.client.fleet.register_node(request)
+        for note in (await self.client.fleet.register_node(request)).notes:
+            _log.warning("%s", note)
 
     async def start_resource_tracking(
         self, *, node_id: str = "", attributes: Mapping[str, str] | None = None

@@ -165,3 +165,18 @@ def test_rebalance_reports_rejected_moves(manager, monkeypatch):
     plan = manager.rebalance(apply=True)
     assert [result.move for result in plan.rejected] == [move]
     assert plan.after == plan.before
+
+
+def test_second_provider_is_noted_and_can_be_avoided(manager, caplog):
+    manager.register_node("pg", {"db_connections": 24}, provider=True)
+    manager.register_node("orders", {"db_connections.orders": 5}, provider=True)
+    assert "pooled" not in caplog.text
+    for _ in range(2):
+        manager.register_node("redis", {"db_connections": 100}, provider=True)
+    assert caplog.text.count("redis is pooled with pg:") == 1
+    manager.acquire(db_connections=12, cpu=1, agent_id="a", provider="pg")
+    manager.acquire(db_connections=12, agent_id="a", node_id="pg")
+    with pytest.raises(Rejected, match="not enough db_connections"):
+        manager.acquire(db_connections=12, agent_id="a", provider="pg")
+    with pytest.raises(Rejected, match="no provider that the request allows"):
+        manager.acquire(db_connections=1, agent_id="a", constraints={"db": "orders"})

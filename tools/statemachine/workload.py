@@ -51,6 +51,7 @@ T = TypeVar("T")
 START_MS = 20_000 * 86_400_000 - 600_000
 """Ten minutes before midnight, when daily budgets renew."""
 NODES, PROVIDER, POOLS = ("n1", "n2", "n3"), "api", ("fixed", "elastic")
+PROVIDERS = (PROVIDER, "api2")
 TYPES, QUOTAS = ("a", "b", "c"), ("a", "b", "c", "team")
 WORKFLOWS, PRINCIPALS = ("w", "x"), ("ann", "bob")
 SCOPES = ("", "", "quota:team", "agent:a_1")
@@ -96,7 +97,10 @@ class Workload:
     def entries(self) -> Iterator[c.Entry]:
         """Yield entries without end."""
         yield self._entry([c.SwitchRules(self.first_rules)])
-        nodes, quotas = map(self.register, (*NODES, PROVIDER)), map(self.apply_quotas, QUOTAS[::-1])
+        nodes, quotas = (
+            map(self.register, (*NODES, *PROVIDERS)),
+            map(self.apply_quotas, QUOTAS[::-1]),
+        )
         yield self._entry([*nodes, *quotas, self.set_queue(), self.set_rate_limit()])
         if self.is_billing():
             yield self._entry([self.set_prices()])
@@ -204,7 +208,7 @@ class Workload:
         return self.rng.choice(sorted(ids) or [1])
 
     def node_id(self) -> str:
-        return self.pick(*NODES, PROVIDER, *sorted(self.state.pools.managed))
+        return self.pick(*NODES, *PROVIDERS, *sorted(self.state.pools.managed))
 
     def ordered_node_id(self) -> str:
         return self.rng.choice(sorted(self.state.pools.managed) or NODES)
@@ -268,6 +272,12 @@ class Workload:
             terms = replace(terms, budget=self._budget_token())
         if self.state.rules_version >= RULES_3:
             terms = self._with_external_terms(terms, is_draw=reservation_id > 0)
+        if (
+            self.state.rules.provider_choice
+            and "api_quota" in dict(demand)
+            and self.uses("providers", 0.4)
+        ):
+            terms = replace(terms, providers=(self.pick(*PROVIDERS),))
         protected = self.uses("protection", 0.08)
         may_requeue = waits and not (protected or reservation_id or terms.await_release)
         lease_ttl_ms = max(100, self.period()) * self.uses("leases", 0.15)
@@ -418,9 +428,12 @@ class Workload:
     def register(self, node_id: str = "") -> c.RegisterNode:
         node_id = node_id or self.node_id()
         pool = (("pool", "fixed"),) * self.uses("pools", 0.15)
-        if node_id == PROVIDER:
+        if node_id in PROVIDERS:
             return c.RegisterNode(
-                node_id, True, (("api_quota", self.pick(4_000, 8_000)),), attributes=pool
+                node_id,
+                True,
+                (("api_quota", self.pick(4_000, 8_000)),),
+                attributes=(*pool, ("zone", self.pick("1", "2"))),
             )
         devices = self.pick((), ("A", "A"), ("A", "B"))
         capacity = self.cores(4, 4, 6, 8) + (("gpu", 2_000),) * bool(devices)

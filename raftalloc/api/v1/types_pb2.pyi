@@ -511,6 +511,7 @@ class Terms(_message.Message):
     NON_PREEMPTING_FIELD_NUMBER: _builtins.int
     UNPLACED_FIELD_NUMBER: _builtins.int
     SUBPRIORITY_FIELD_NUMBER: _builtins.int
+    PROVIDERS_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """If set, restricts placement to nodes whose `pool` attribute has this value."""
@@ -578,6 +579,12 @@ class Terms(_message.Message):
         """The alternatives to try, in order, if the primary `resources` cannot be granted. At most 4."""
 
     @_builtins.property
+    def providers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The providers to use, at most 8. A kind that one of them offers comes from one of them. Each must
+        offer a requested kind. Requires rules version 4.
+        """
+
+    @_builtins.property
     def roles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Terms.GangRole]:
         """The last members of a gang, where they differ from the request. `count` includes them and at
         least one other. At most 32 roles. Incompatible with alternatives, spread, affinity, the other
@@ -603,11 +610,12 @@ class Terms(_message.Message):
         non_preempting: _builtins.bool = ...,
         unplaced: _builtins.bool = ...,
         subpriority: _builtins.int | None = ...,
+        providers: _abc.Iterable[_builtins.str] | None = ...,
         roles: _abc.Iterable[Global___Terms.GangRole] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "subpriority", b"subpriority"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "affinity", b"affinity", "alternatives", b"alternatives", "await_release", b"await_release", "budget_token", b"budget_token", "exclusive", b"exclusive", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "non_preempting", b"non_preempting", "pool", b"pool", "roles", b"roles", "scorers", b"scorers", "spread", b"spread", "subpriority", b"subpriority", "tolerations", b"tolerations", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "affinity", b"affinity", "alternatives", b"alternatives", "await_release", b"await_release", "budget_token", b"budget_token", "exclusive", b"exclusive", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "non_preempting", b"non_preempting", "pool", b"pool", "providers", b"providers", "roles", b"roles", "scorers", b"scorers", "spread", b"spread", "subpriority", b"subpriority", "tolerations", b"tolerations", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__subpriority: _TypeAlias = _typing.Literal["subpriority"]  # noqa: Y015
     _WhichOneofArgType__subpriority: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority"]  # noqa: Y015

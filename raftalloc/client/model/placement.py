@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Any
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.model.names import check_name
@@ -133,6 +134,7 @@ class Terms:
         await_release: Keep a preempted allocation past the grace period, until it is released.
         non_preempting: Wait instead of preempting or reclaiming.
         roles: The last members of a gang, where they differ from the request.
+        providers: The provider to use, or up to 8. Kinds that none of them offers come from any.
         subpriority: Order within the priority class, highest first. The request may also preempt
             allocations of its class that have a lower one.
     """
@@ -153,6 +155,7 @@ class Terms:
     non_preempting: bool = False
     roles: Sequence[GangRole] = ()
     subpriority: int | None = None
+    providers: str | Sequence[str] = ()
 
     def to_message(self) -> types_pb2.Terms:
         """Convert to the protobuf message.
@@ -203,6 +206,7 @@ class Terms:
             exclusive=self.exclusive,
             await_release=self.await_release,
             non_preempting=self.non_preempting,
+            providers=check_providers(self.providers, "terms.providers"),
             subpriority=check_subpriority(self.subpriority),
             roles=[
                 _role_message(each, f"terms.roles[{row}]") for row, each in enumerate(self.roles)
@@ -226,6 +230,12 @@ def _role_message(role: GangRole, path: str) -> types_pb2.Terms.GangRole:
             name = f"OPERATOR_{OPERATORS.get(operator, operator).upper()}"
             message.constraints.add(key=key, operator=name, values=values)
     return message
+
+
+def check_providers(value: object, field: str) -> list[str]:
+    """Validate a provider's name, or a list of them."""
+    names: Sequence[Any] = value if isinstance(value, (list, tuple)) else [value]
+    return [check_name(name, field=field) for name in names]
 
 
 def check_subpriority(value: int | None, field: str = "terms.subpriority") -> int | None:

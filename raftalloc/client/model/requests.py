@@ -143,7 +143,8 @@ class ResourceRequest:
             to the longest configured type that prefixes it.
         gpu_models: Acceptable GPU models; empty accepts any.
         constraints: Up to 16 node attribute requirements: `Constraint`s, selectors such as
-            `["zone=eu", "generation>=3"]`, or required values such as `{"zone": "eu"}`.
+            `["zone=eu", "generation>=3"]`, or required values such as `{"zone": "eu"}`. Without
+            node resources, they select the providers.
         count: Number of identical allocations, 1 to 10,000.
         gang: Start all `count` members together or not at all, instead of independently.
         policy: Placement policy.

@@ -24,6 +24,7 @@ RULES_BY_TERM: Final = {
     "unplaced": 3,
     "subpriority": 3,
     "roles": 3,
+    "providers": 4,
 }
 """The rules version of each field of `Terms` that release 0.1.0 lacks."""
 _NEWEST_RULES: Final = max(RULES_BY_TERM.values())

@@ -41,6 +41,11 @@ from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.restores import was_issued
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.providers import (
+    all_demands,
+    check_named_providers,
+    constraints_select_providers,
+)
 from raftalloc.core.scheduler.admission import start_members
 from raftalloc.core.scheduler.attribution import attribute
 from raftalloc.core.scheduler.backfill.blocking_plan import check_held
@@ -71,6 +76,11 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
     """Convert a command to a request with the next free ID."""
     # A reservation can be given by name or by ID. A name that matches none becomes `UNKNOWN_NAME`.
     named_id = resolve_name(state, command, origin.principal) if command.reservation else 0
+    terms = command.terms
+    if command.constraints and constraints_select_providers(
+        state, all_demands(command.demand, terms)
+    ):
+        terms = replace(terms, constrains_providers=True)
     return Queued(
         request_id=state.next_id,
         count=command.count,
@@ -89,7 +99,7 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
         reservation_id=named_id or command.reservation_id,
         deadline_ms=state.now_ms + command.wait_ms,
         protected=command.protected,
-        terms=command.terms,
+        terms=terms,
         requeue=command.requeue,
         tenant=tenant_of(state, origin.principal, command.agent_type),
         renews_wait=command.renews_wait,
@@ -114,6 +124,10 @@ def allocate(
     demand = compile_request(state, queued)
     if not isinstance(demand, Demand):  # It is the name of the unknown kind.
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
+    if command.terms.providers and (
+        rejection := check_named_providers(state, command.demand, command.terms)
+    ):
+        return rejection
     if queued.reservation_id:
         return (yield from _draw(state, command, queued))
     if rejection := check_agent_type(state, command.agent_type):

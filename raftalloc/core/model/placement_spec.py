@@ -142,6 +142,9 @@ class PlacementSpec:
         roles: The last members of a gang, where they differ from the request.
         unplaced: Charge node resources to quotas only, until `Rebind` names a node.
         subpriority: The order within the priority class, if `has_subpriority`. See `grades`.
+        providers: The providers that must supply the kinds which they offer.
+        constrains_providers: Whether the request's constraints select providers instead of nodes. The
+            state machine sets it for a request without node resources.
     """
 
     pool: str = ""
@@ -162,6 +165,8 @@ class PlacementSpec:
     unplaced: bool = False
     has_subpriority: bool = False
     subpriority: int = 0
+    providers: tuple[str, ...] = ()
+    constrains_providers: bool = False
 
     @property
     def has_topology_rules(self) -> bool:

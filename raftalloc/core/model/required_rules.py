@@ -101,6 +101,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         commands.TakeLead: ("step",),
     },
     RULES_4: {
+        Allocate: ("terms.providers", "terms.constrains_providers"),
         commands.MeasureNode: ("busy_devices",),
     },
 }  # fmt: skip

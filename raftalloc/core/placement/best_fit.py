@@ -80,6 +80,8 @@ def filter_key(state: State, demand: Demand) -> Hashable:
         demand.constraints,
         demand.spec.tolerations,
         demand.admitted,
+        demand.spec.providers,
+        demand.spec.constrains_providers,
         demand.throttleable and bool(state.fleet.throttled),  # Irrelevant if none is throttled.
         pool,
         pool in state.pools.by_name,  # Only a defined pool restricts the providers.

@@ -22,6 +22,7 @@ from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector, kind_scope
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column, exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
@@ -36,14 +37,13 @@ def usable_providers(state: State, demand: Demand, column: int) -> Sequence[int]
     A demand that names a defined pool must use that pool's providers of the kind, if it has any.
     """
     fleet = state.fleet
+    rows = chosen_providers(state, demand, column)
     if not state.pools.by_name:
-        return fleet.providers()
-    rows = fleet.providers()
+        return rows
     if demand.spec.pool in state.pools.by_name:
         members = fleet.members(demand.spec.pool)
-        in_pool = [row for row in rows if row in members and fleet.matrix.capacity[row, column]]
-        if in_pool:
-            rows = in_pool
+        if any(row in members and fleet.matrix.capacity[row, column] for row in fleet.providers()):
+            rows = [row for row in rows if row in members and fleet.matrix.capacity[row, column]]
     is_open = fleet.access_mask(demand.admitted)
     return [row for row in rows if is_open[row]]
 

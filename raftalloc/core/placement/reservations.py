@@ -25,6 +25,7 @@ from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column, weighted_score
@@ -36,13 +37,16 @@ def compile_reserved(
     state: State, request: Reserve | ReservationMade | ReservationDefined, resources: Vector
 ) -> Demand | str:
     """Compile some of a reservation's resources, or return the name of an unknown kind."""
+    spec = PlacementSpec(request.pool) if request.pool else NO_PLACEMENT_SPEC
+    if request.constraints and constraints_select_providers(state, [request.demand]):
+        spec = PlacementSpec(request.pool, constrains_providers=True)
     return compile_demand(
         state,
         resources,
         request.gpu_models,
         request.constraints,
         BEST_FIT,
-        PlacementSpec(request.pool) if request.pool else NO_PLACEMENT_SPEC,
+        spec,
         admitted=state.admitted_pools(request.agent_type),
     )
 

@@ -56,6 +56,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
         tolerations     taints exclude every node that matches the constraints
         resources.KIND  the largest node or provider is too small
         constraints     the nodes that are large enough fail the constraints
+        provider        the providers that the request chose are too small, or there are none
         gpu_models      no node has enough matching devices
         count           one member fits, but not the gang
         resources       no single node has every kind
@@ -87,6 +88,9 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
             )
         kind = state.kinds.names[column]
         numbers = ((f"asked.{kind}", amount), (f"largest.{kind}", largest))
+        is_chosen = demand.spec.providers or demand.spec.constrains_providers
+        if is_chosen and not on_node and fleet.totals[column]:
+            return Rejection(rejections.UNSATISFIABLE, "provider", kind, numbers)
         return Rejection(rejections.UNSATISFIABLE, f"resources.{kind}", kind, numbers)
     # Each kind fits somewhere. If a whole member fits too, the number of members is the cause.
     possible = max_members_when_empty(state, demand)

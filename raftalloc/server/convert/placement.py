@@ -38,6 +38,7 @@ LABELS_MAX: Final = 16
 SPREAD_MAX: Final = 4
 AFFINITY_MAX: Final = 8
 ALTERNATIVES_MAX: Final = 4
+PROVIDERS_MAX: Final = 8
 
 
 def parse_placement_spec(
@@ -50,6 +51,7 @@ def parse_placement_spec(
         ("scorers", len(commands.POLICIES)),
         ("roles", placement_spec.ROLES_MAX),
         ("labels", LABELS_MAX),
+        ("providers", PROVIDERS_MAX),
         ("spread", SPREAD_MAX),
         ("affinity", AFFINITY_MAX),
         ("alternatives", ALTERNATIVES_MAX),
@@ -74,6 +76,11 @@ def parse_placement_spec(
         unplaced=message.unplaced,
         has_subpriority=message.HasField("subpriority"),
         subpriority=message.subpriority,
+        providers=tuple(
+            sorted(
+                {validation.required_name("terms.providers", each) for each in message.providers}
+            )
+        ),
     )
 
 

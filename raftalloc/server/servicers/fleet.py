@@ -8,13 +8,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
+from raftalloc.api.pooled_providers import describe_pooling
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.core import work
 from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
 from raftalloc.core.model import commands, node_layers, rejections
 from raftalloc.core.model.access import ClaimNodes
 from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.events import NodeRegistered
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_2
@@ -62,6 +65,7 @@ class FleetServicer:
         if command.node_id == UNPLACED:
             raise InvalidRequest("node_id", f"{UNPLACED} is reserved", "choose another name")
         check_registration(self._engine.state, call.authority, command)
+        before = self._engine.state.fleet.find(command.node_id)
         try:
             outcome = await self._register(command, request.idempotency, call)
         except Rejected as error:
@@ -78,7 +82,20 @@ class FleetServicer:
             node=responses.node_to_proto(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
+            notes=self._note_pooling(command.node_id, before, call) if command.provider else (),
         )
+
+    def _note_pooling(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:
+        state = self._engine.state
+        view = call.view(state)
+        providers = filter(None, (state.fleet.registered[row] for row in state.fleet.providers()))
+        offered = {
+            each.node_id: dict(each.capacity)
+            for each in work.counted(providers, 2)
+            if view is None or view.sees_node(each.node_id)
+        }
+        known = dict(before.capacity) if before else {}
+        return list(describe_pooling(provider, offered.get(provider, {}).keys() - known, offered))
 
     async def _register(
         self,

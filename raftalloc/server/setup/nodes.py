@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from raftalloc.api.node_values import to_layer
+from raftalloc.api.pooled_providers import describe_pooling
 from raftalloc.api.v1 import fleet_pb2, pools_pb2
 from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
 from raftalloc.client.client import Client
@@ -67,6 +68,14 @@ class NodeHandler(PerObjectHandler[RegisterNodeRequest]):
     def resolve(
         self, wanted: Entries[RegisterNodeRequest], context: Context
     ) -> Entries[RegisterNodeRequest]:
+        if self._is_provider:
+            offered = {
+                name: set(node.capacity) for name, node in self._listed.items() if node.provider
+            }
+            for name, entry in wanted.items():
+                new_kinds = set(entry.request.capacity) - offered.get(name, set())
+                offered[name] = set(entry.request.capacity)
+                context.notes.extend(describe_pooling(name, new_kinds, offered))
         for name, entry in wanted.items():
             if node := self._listed.get(name):
                 wanted[name] = _combine(entry, node, context.notes)

@@ -76,6 +76,7 @@ def test_table_has_every_term_that_was_added_since_the_first_release():
         for path in commands.get(Allocate, ())
         if path.startswith("terms.")
     }
+    del added["constrains_providers"]  # The state machine sets it.
     del added["has_subpriority"]  # The message has field presence instead.
     assert added == RULES_BY_TERM
     assert set(RULES_BY_TERM) <= set(types_pb2.Terms.DESCRIPTOR.fields_by_name)

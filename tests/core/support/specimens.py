@@ -166,7 +166,7 @@ COMMANDS: tuple[Command, ...] = (
         (QuotaNode("team", "org", (("cpu", 0),), 0, QUOTA_SPEC, 17), QuotaNode("org", "root")), (("old", 3),), True,
         ("org",),
     ),
-    MeasureNode("n1", (("cpu", 700), ("memory", 1000)), 600_000),
+    MeasureNode("n1", (("cpu", 700), ("memory", 1000)), 600_000, 5),
     DelegateBudget("00112233", "agent_7", "agent", (("gpu", 3_600_000),), 60_000, "44556677", "team"),
     ReturnBudget(7),
     commands.SetQueue(
@@ -317,7 +317,7 @@ EVENTS: tuple[Event, ...] = (
     events.Preempting(8, 7, 1_800_000_030_000, "agent_7", "audit", "n1", "team"),
     events.Spared(8, "agent_7", "audit", "n1"),
     DrainTried("n1", 1_800_000_060_000, 60_000),
-    NodeMeasured("n1", (("cpu", 700), ("memory", 1000)), (("cpu", 4000),), 1_800_000_000_000),
+    NodeMeasured("n1", (("cpu", 700), ("memory", 1000)), (("cpu", 4000),), 1_800_000_000_000, 5),
     events.WorkloadSet(7, (TypicalDemand(DEMAND, 4), TypicalDemand((("cpu", 1),), 3)), declared=True),
     events.Unpromised(7, 1_800_000_015_000),
     events.PastReset(2),

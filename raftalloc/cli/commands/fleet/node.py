@@ -175,6 +175,8 @@ def register(
             )
     response = connection.call(lambda client: _register(client, request))
     connection.show(response, lambda: _print_node(response.node))
+    for note in response.notes:
+        output.print_line(f"note: {note}", error=True)
     if attribute:
         _note_overridden_pool(request.attributes.get(POOL_ATTRIBUTE), response.node)
 

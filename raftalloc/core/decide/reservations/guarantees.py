@@ -51,6 +51,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
@@ -157,6 +158,9 @@ def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
     if fleet.states[row] not in SERVING_STATES:
         return DRAINED
     if fleet.is_node[row] and not _node_matches(state, booking, row):
+        return NODE_CHANGED
+    is_selected = booking.constraints and constraints_select_providers(state, [booking.demand])
+    if is_selected and not fleet.constraint_mask(booking.constraints)[row]:
         return NODE_CHANGED
     # The supplier's pool may have been dedicated to other tenants.
     return "" if state.may_use(booking.agent_type, row) else NODE_CHANGED

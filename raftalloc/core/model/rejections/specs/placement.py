@@ -144,9 +144,24 @@ SPECS: Final = (
                 "relax the constraints or request less",
             ),
             Variant(
+                "provider",
+                "no provider that the request allows has enough {kind}: {asked} requested, the largest has {largest}",
+                "request less, or change the provider or constraints; see `raftalloc node list --providers`",
+            ),
+            Variant(
+                "terms.providers",
+                "{subject} is not a provider of any requested kind",
+                "see `raftalloc node list --providers`",
+            ),
+            Variant(
+                "reservation_id.provider",
+                "the reservation is on provider {subject}, which the request does not allow",
+                "omit the request's provider and constraints, or use another reservation",
+            ),
+            Variant(
                 "constraints" + NO_MATCH,
                 "no node satisfies the constraints",
-                "remove or relax a constraint",
+                "remove or relax a constraint; beside node resources, choose a provider with the option `provider`",
             ),
             Variant(
                 "gpu_models",

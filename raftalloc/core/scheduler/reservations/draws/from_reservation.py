@@ -59,6 +59,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
@@ -459,6 +460,8 @@ def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> 
             return Rejection(rejections.NODE_STATE, "reservation_id", supplier)
         if not fleet.access_mask(demand.admitted)[row]:
             return Rejection(rejections.POOL_DEDICATED, "pool", fleet.pool(row))
+        if not fleet.is_node[row] and row not in chosen_providers(state, demand, column):
+            return Rejection(rejections.UNSATISFIABLE, "reservation_id.provider", supplier)
     return None
 
 

@@ -1,0 +1,25 @@
+"""The notice that providers of one plain kind serve the same requests."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+_NAMES_MAX: Final = 3
+
+
+def describe_pooling(
+    provider: str, new_kinds: Iterable[str], kinds_by_provider: Mapping[str, Collection[str]]
+) -> Iterator[str]:
+    """Yield a note for each plain kind that a provider starts to offer beside another provider."""
+    for kind in sorted(new_kinds):
+        others = [
+            name for name, kinds in kinds_by_provider.items() if name != provider and kind in kinds
+        ]
+        if others and "." not in kind:
+            names = ", ".join(others[:_NAMES_MAX]) + (", ..." if others[_NAMES_MAX:] else "")
+            yield (
+                f"{provider} is pooled with {names}: a request for {kind} may be charged to any of "
+                f"them. To keep them apart, name one in each request (provider= or --provider), "
+                f"or give each a subtype of its own ({kind}.NAME)"
+            )
