@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.pricing import (
     COMMON_SCALE,
     SCALED_PER_PICO,
@@ -76,7 +77,7 @@ class Rates(ResourcePrices):
         return total + highest
 
     def _is_summed(self, kind: str) -> bool:
-        if self.mode == SUM or kind_scope(kind) == PROVIDER:
+        if self.mode == SUM or kind_scope(kind) == PROVIDER or is_custom_kind(kind):
             return True
         return self.mode == MAX_GPU and base_kind(kind) == GPU
 

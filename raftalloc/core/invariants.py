@@ -15,7 +15,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.invariants import check_access
 from raftalloc.core.model.events import DRAINING
-from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, NODE
 from raftalloc.core.placement.invariants import check_reservation_caches
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import project_row
@@ -101,7 +101,7 @@ def _check_matrix(state: State) -> Iterator[str]:
             if int(matrix.free[row, kind]) != free:
                 yield f"{where}: free {matrix.free[row, kind]}, should be {free}"
             score += max(0, free) * int(matrix.weights[kind])
-            if capacity and (kind_scope(name) == NODE) != bool(state.fleet.is_node[row]):
+            if capacity and (state.kinds.scope(name) == NODE) != bool(state.fleet.is_node[row]):
                 yield f"{where}: capacity does not match the kind's node or provider scope"
         if int(matrix.score[row]) != score:
             yield f"{node_id or row}: score {matrix.score[row]}, should be {score}"

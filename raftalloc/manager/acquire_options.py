@@ -28,6 +28,7 @@ from raftalloc.client.model.requests import (
     check_bool,
 )
 from raftalloc.core.model.constraints import NODE_ID_KEY
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.rules import RULES_3, RULES_4
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
@@ -175,12 +176,14 @@ def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceReq
                 "is not an option of acquire",
                 'use wait, as in wait="30s", or wait=True for no limit',
             )
+        elif is_custom_kind(name) and not suggest(name, (*_REQUEST_FIELDS, *_OWN_OPTIONS)):
+            amounts[name] = value
         else:
             raise InvalidRequest(
                 name,
                 "is neither a resource kind nor a request option",
                 suggest(name, (*BASE_KINDS, *_REQUEST_FIELDS, *_OWN_OPTIONS))
-                + "see help(ResourceManager.acquire)",
+                + "see help(ResourceManager.acquire), or pass a custom kind in the dict of resources",
             )
     if "agent_id" not in settings:
         raise InvalidRequest("agent_id", "is required", 'for example, agent_id="trainer_1"')

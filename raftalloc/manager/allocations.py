@@ -11,7 +11,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.pinning import needs_node
+from raftalloc.client.handles.pinning import needs_node, unpin, uses_node
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
@@ -204,6 +204,9 @@ class AllocationMixin(ManagerBase):
     ) -> Allocation:
         connection = self._connect()
         session = connection.background
+        is_pinned = options.get("local") and needs_node(message)
+        if is_pinned and not await session.call(uses_node(session.client, message)):
+            unpin(message)
         if message.constraints and not (self._has_checked_rules or needs_node(message)):
             self._has_checked_rules = True
             await session.call(warn_of_ignored_constraints(session.client))

@@ -47,7 +47,7 @@ def export_settings(cluster: Target | None, timeout: float) -> Settings:
 
 def restore_copy(manager_type: type[Any], settings: Settings) -> Any:
     """Return this thread's open manager with these settings, or else a new one."""
-    copies = vars(_THIS_THREAD)
+    copies: dict[object, Any] = vars(_THIS_THREAD).setdefault("copies", {})
     key = os.getpid(), manager_type, settings  # A forked child cannot use its parent's copies.
     if key not in copies or copies[key]._is_closed:
         copies[key] = manager_type(

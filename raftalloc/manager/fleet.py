@@ -48,7 +48,7 @@ class FleetMixin(ManagerBase):
             node_id: ID of the node or provider.
             resources: Capacity by resource kind, such as `{"cpu": 16, "memory": 64}`.
             provider: Whether this is a provider of `api_quota`, `db_connections` or
-                `query_capacity` rather than a node.
+                `query_capacity` rather than a node. Either can offer custom kinds, such as `browser`.
             devices: The model name of each GPU.
             attributes: Node attributes for placement constraints to match.
             static: Whether the node stays ready without heartbeats.

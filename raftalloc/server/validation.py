@@ -13,6 +13,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
@@ -22,9 +23,6 @@ from raftalloc.core.model.quantities import (
     display_unit,
     format_quantity,
     unit_scale,
-)
-from raftalloc.core.model.quantities import (
-    is_valid_kind as is_kind,
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword

@@ -3,29 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any
 
+from raftalloc.core.model.custom_kinds import OTHER_NAMES, is_custom_kind
 from raftalloc.core.model.periods import COST, TOKENS, is_billed_kind
 from raftalloc.core.model.quantities import BASE_KINDS, is_valid_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, suggest
 from raftalloc.values.text import show
 
-_OTHER_NAMES: Final = {
-    "cpu": ("cores", "vcpus", "numcpus", "cpuspertask"),
-    "memory": ("mem", "ram"),
-    "disk": ("storage", "ephemeralstorage", "tmp"),
-    "network": ("net", "bandwidth"),
-    "gpu": ("nvidia.com/gpu", "amd.com/gpu", "gres", "gres/gpu", "numgpus"),
-    "db_connections": ("db",),
-    "query_capacity": ("qps",),
-    "api_quota": ("api", "rpm"),
-}
-"""Suggested but not accepted, because their units differ: Slurm's mem=4000 is in MB."""
-
 
 def find_kind(name: object) -> str | None:
-    """Return the canonical spelling of a resource kind, or None if `name` is not one."""
+    """Return the canonical spelling of a built-in kind, or None if `name` is not one."""
     if not isinstance(name, str):
         return None
     if is_valid_kind(name):
@@ -39,14 +28,16 @@ def parse_kind(name: object, field: str) -> str:
     """Return the canonical spelling of a resource kind. The error is for `<field>.<name>`."""
     if kind := find_kind(name):
         return kind
+    if isinstance(name, str) and is_custom_kind(name.strip().lower()):
+        return name.strip().lower()  # The server knows whether it is registered.
     shown = show(name)
-    meant = next((kind for kind, names in _OTHER_NAMES.items() if fold(shown) in names), shown)
+    meant = next((kind for kind, names in OTHER_NAMES.items() if fold(shown) in names), shown)
     base = meant.partition(".")[0]
     hint = "" if "." in meant and find_kind(base) else suggest(base, BASE_KINDS)
     raise InvalidRequest(
         f"{field}.{shown}" if isinstance(name, str) else field,
         f"{shown} is not a valid resource kind",
-        f"{hint}use one of {', '.join(BASE_KINDS)}, or a subtype such as disk.nvme "
+        f"{hint}use one of {', '.join(BASE_KINDS)}, a subtype such as disk.nvme, or a custom kind "
         "(for GPU types, use gpu_models)",
     )
 

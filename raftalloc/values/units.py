@@ -56,7 +56,7 @@ def unit_size(kind: str, unit: str) -> Fraction | int | None:
 
 def unit_examples(kind: str) -> str:
     """Return sample amounts of a kind, for error messages."""
-    return _EXAMPLES[base_kind(kind)]
+    return _EXAMPLES.get(base_kind(kind), "4")
 
 
 def _ratio(step: int, prefix: str, whole_prefix: str) -> Fraction:

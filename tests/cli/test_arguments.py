@@ -34,7 +34,7 @@ def test_formatted_amounts_round_trip(kind, units):
     [
         ([], "resources"),
         (["cpu"], "resources"),
-        (["water=3"], "resources.water"),
+        (["memroy=3"], "resources.memroy"),
         (["cpu=four"], "resources.cpu"),
         (["cpu=-1"], "resources.cpu"),
         (["cpu=nan"], "resources.cpu"),

@@ -27,7 +27,7 @@ from raftalloc.core.model import commands as c
 from raftalloc.core.model import placement_spec as placement
 from raftalloc.core.model.billing import NO_READING, MeterReading
 from raftalloc.core.model.operations import ConfirmTime, RecordBackup
-from raftalloc.core.model.quantities import NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import NODE, Vector
 from raftalloc.core.model.quota_spec import (
     ANY_VERSION,
     GRACE_UNSET,
@@ -40,7 +40,7 @@ from raftalloc.core.model.quota_spec import (
 from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
-from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.rules import RULES_3, RULES_4
 from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
@@ -52,6 +52,8 @@ START_MS = 20_000 * 86_400_000 - 600_000
 """Ten minutes before midnight, when daily budgets renew."""
 NODES, PROVIDER, POOLS = ("n1", "n2", "n3"), "api", ("fixed", "elastic")
 PROVIDERS = (PROVIDER, "api2")
+CUSTOM_KINDS = ("slot", "licence")
+"""The first is offered by nodes, and the second by providers."""
 TYPES, QUOTAS = ("a", "b", "c"), ("a", "b", "c", "team")
 WORKFLOWS, PRINCIPALS = ("w", "x"), ("ann", "bob")
 SCOPES = ("", "", "quota:team", "agent:a_1")
@@ -227,7 +229,13 @@ class Workload:
         gpu = (("gpu", self.pick(500, 1_000, 2_000)),) * self.uses("gpus", 0.1)
         if rate and self.uses("rates alone", 0.4):
             return rate
-        return rate + self.cores(1, 1, 2, 2, 3, 4) + gpu
+        return tuple(sorted(rate + self.cores(1, 1, 2, 2, 3, 4) + gpu + self.custom(0.15)))
+
+    def custom(self, chance: float, *kinds: str) -> Vector:
+        """Return an amount of a custom kind now and then, once the rules allow it."""
+        if self.state.rules_version < RULES_4 or not self.uses("custom kinds", chance):
+            return ()
+        return ((self.pick(*(kinds or CUSTOM_KINDS)), self.pick(1_000, 2_000)),)
 
     def owner(self) -> tuple[str, str, str, int]:
         """Return an agent, its type, a workflow and a priority."""
@@ -343,7 +351,7 @@ class Workload:
         return terms
 
     def rebind(self) -> bindings.Rebind:
-        demand = tuple(each for each in self.demand() if kind_scope(each[0]) == NODE)
+        demand = tuple(each for each in self.demand() if self.state.kinds.scope(each[0]) == NODE)
         node_id, running = self.pick(bindings.UNPLACED, *NODES), (self.allocation()[0],)
         return bindings.Rebind(*self.allocation(), node_id, self.pick((), (), demand), running)
 
@@ -432,11 +440,13 @@ class Workload:
             return c.RegisterNode(
                 node_id,
                 True,
-                (("api_quota", self.pick(4_000, 8_000)),),
+                (("api_quota", self.pick(4_000, 8_000)), *self.custom(0.8, "licence")),
                 attributes=(*pool, ("zone", self.pick("1", "2"))),
             )
         devices = self.pick((), ("A", "A"), ("A", "B"))
-        capacity = self.cores(4, 4, 6, 8) + (("gpu", 2_000),) * bool(devices)
+        capacity = (
+            self.cores(4, 4, 6, 8) + (("gpu", 2_000),) * bool(devices) + self.custom(0.8, "slot")
+        )
         attributes, taints = (
             (*pool, ("zone", self.pick("1", "2"))),
             (("spot", ""),) * self.uses("taints", 0.04),

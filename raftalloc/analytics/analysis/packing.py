@@ -20,7 +20,7 @@ from raftalloc.analytics.analysis.history import History
 from raftalloc.analytics.rollups.capacity.tracker import ANY_MODEL, ROAMING, UNTRACEABLE
 from raftalloc.analytics.rollups.chunks import ENDED, HISTORY_ROWS, find_chunks
 from raftalloc.analytics.rollups.frames import Array, Frame, Value
-from raftalloc.core.model.quantities import NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import NODE, Vector
 from raftalloc.core.settle import WEIGHT_DRIFT
 from raftalloc.core.state.fleet.matrix import WEIGHT_UNIT
 
@@ -62,7 +62,7 @@ class Packing:
         self._history = history
         self._traits = traits
         inventory = self._inventory = history.reader.fold.capacity.inventory
-        self._kinds = [kind for kind in inventory.kinds if kind_scope(kind) == NODE]
+        self._kinds = [kind for kind in inventory.kinds if inventory.scope(kind) == NODE]
         self._exists = inventory.fleet.is_node & ~inventory.is_template
         columns = [inventory.kinds[kind] for kind in self._kinds]
         self._capacity = inventory.fleet.matrix.capacity[:, columns] * self._exists[:, None]

@@ -28,7 +28,8 @@ from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import IN
 from raftalloc.core.model.constraints import NODE_ID_KEY
-from raftalloc.core.model.quantities import NODE, is_valid_kind, kind_scope, unit_scale
+from raftalloc.core.model.custom_kinds import is_kind
+from raftalloc.core.model.quantities import NODE, unit_scale
 
 _STEPS: Final = 200
 _SAMPLE_MAX: Final = 50
@@ -57,7 +58,7 @@ class Remedies:
                 )
             return Bottleneck(suggestion=f"{describe_remedy(cause)} ({size})")
         rows = [each for each in rows if each.need.amount(cause.kind)][:_SAMPLE_MAX]
-        if not (rows and is_valid_kind(cause.kind)):
+        if not (rows and is_kind(cause.kind)):
             return Bottleneck(suggestion=describe_remedy(cause))
         members = self._count_unmet(cause)
         if cause.type in LIMITS:
@@ -132,7 +133,7 @@ class Remedies:
         inventory = self._inventory
         sees_nodes = self._model.sees_nodes
         if cause.type in causes.LACKING:
-            if sees_nodes and kind_scope(cause.kind) == NODE:
+            if sees_nodes and self._inventory.scope(cause.kind) == NODE:
                 return self._add_nodes(cause, rows, members)
             return self._add_amount(cause, rows, members)
         if not sees_nodes or cause.type not in (causes.RESERVED, causes.OUT_OF_SERVICE):

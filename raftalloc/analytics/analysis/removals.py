@@ -145,7 +145,7 @@ class _Search:
         self._peaks, self._traits = tracker.demand.since(from_ms), tracker.traits.since(from_ms)
         self._sizes: dict[Segment, dict[str, float]] = defaultdict(dict)
         for (segment, kind), size in tracker.sizes.since(from_ms).items():
-            if quantities.kind_scope(kind) == quantities.NODE:
+            if inventory.scope(kind) == quantities.NODE:
                 self._sizes[Segment(*segment)][kind] = size
         self._capacity = inventory.in_service()
         self._short_kinds = {
@@ -310,9 +310,7 @@ class _Search:
         for form, fleet, rule in blocked:
             need = Need.decode(form.need)
             cause = Blocker.decode(fleet or form.recorded)
-            kinds = [
-                kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
-            ]
+            kinds = [kind for kind, _ in need.demand if inventory.scope(kind) == quantities.NODE]
             if cause.type == blockers.DEDICATED_POOL:
                 is_wanted[list(self._fleet.members(cause.name))] = True
             if fleet and cause.kind in kinds:
@@ -381,9 +379,7 @@ class _Search:
         wanted = set()
         for form in forms.union(each.form for each in groups if each.verdict.shortage):
             need = Need.decode(form.need)
-            kinds = [
-                kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
-            ]
+            kinds = [kind for kind, _ in need.demand if inventory.scope(kind) == quantities.NODE]
             if kinds:
                 kind = quantities.GPU if quantities.GPU in kinds else kinds[0]
                 wanted.add((replace(need, demand=((kind, 1),)), kind))

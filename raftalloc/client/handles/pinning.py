@@ -2,18 +2,43 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import NODE, format_quantity, kind_scope
 from raftalloc.errors import Rejected
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
 
 HOSTNAME_KEY: Final = "hostname"
 
 
 def needs_node(request: allocator_pb2.AllocateRequest) -> bool:
+    """Return whether a request may need a node. Only `uses_node` can tell for custom kinds."""
+    return bool(_possible_node_kinds(request))
+
+
+async def uses_node(client: Client, request: allocator_pb2.AllocateRequest) -> bool:
+    """Return whether a request needs a node, asking the cluster if that depends on custom kinds."""
+    kinds = _possible_node_kinds(request)
+    if kinds and all(map(is_custom_kind, kinds)):
+        providers = fleet_pb2.ListNodesRequest(providers_only=True)
+        async for provider in client.fleet.list_all_nodes(providers):
+            kinds -= set(provider.capacity)
+    return bool(kinds)
+
+
+def _possible_node_kinds(request: allocator_pb2.AllocateRequest) -> set[str]:
     demands = (request.resources, *(each.resources for each in request.terms.alternatives))
-    return any(kind_scope(kind) == NODE for demand in demands for kind in demand)
+    return {kind for demand in demands for kind in demand if kind_scope(kind) == NODE}
+
+
+def unpin(request: allocator_pb2.AllocateRequest) -> None:
+    """Undo the last `pin`."""
+    for constraints in (request.constraints, *(each.constraints for each in request.terms.roles)):
+        del constraints[-1]
 
 
 def pin(request: allocator_pb2.AllocateRequest, key: str, value: str) -> None:

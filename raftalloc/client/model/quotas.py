@@ -10,6 +10,7 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
@@ -58,6 +59,8 @@ def update_quota_node(
         field = f"{prefix}{key}"
         if key not in KEYS:
             remedy = f"{suggest(key, (*KEYS, *BASE_KINDS))}use one of {', '.join(KEYS)}"
+            if is_custom_kind(key):
+                remedy += f"; to limit a custom resource kind, use max_{key}"
             raise InvalidRequest(field, "is not a quota setting", remedy)
         if key == "parent":
             node.parent = _parse_name(field, value)

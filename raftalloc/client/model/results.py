@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
+from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 from raftalloc.values.times import to_datetime
@@ -73,13 +74,13 @@ class ByKind(Mapping[str, Stats], Generic[Stats]):
         self._stats = dict(stats)
 
     def __getitem__(self, kind: str) -> Stats:
-        if kind not in self._stats and not is_valid_kind(kind):
+        if kind not in self._stats and not is_kind(kind):
             raise KeyError(kind)
         stats = self._stats.get(kind)
         return self._default_stats(kind) if stats is None else stats
 
     def __getattr__(self, name: str) -> Stats:
-        if name.startswith("_") or not is_valid_kind(name):
+        if name.startswith("_") or not (is_valid_kind(name) or name in self._stats):
             raise AttributeError(
                 f"{type(self).__name__} has no attribute or resource kind {name!r}"
             )

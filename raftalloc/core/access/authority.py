@@ -12,7 +12,7 @@ from raftalloc.core.access.targets import Target, command_targets
 from raftalloc.core.model import access
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import CRITICAL, HIGH, PRIORITY_NAMES, Allocate, Command
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.state.quotas.tenancy import in_tenant, was_deleted
 from raftalloc.core.state.reservations.access import find_booking
 from raftalloc.core.state.root import State
@@ -111,7 +111,7 @@ class Authority:
             return
         reserved, window_ms = booking
         others = [kind for kind, _ in command.demand if kind not in dict(reserved)]
-        kind = next((each for each in others if kind_scope(each) == NODE), "")
+        kind = next((each for each in others if state.kinds.scope(each) == NODE), "")
         # A reservation of whole nodes lists no amounts.
         if not (kind and reserved) or 0 < window_ms <= days * DAY_MS:
             return

@@ -188,6 +188,8 @@ def _capture_sections(
         workload = state.demand_mix
         event = WorkloadSet(workload.live, workload.shapes, workload.declared)
         sections["workload"] = _encode_records(WorkloadSet, [event], strings)
+    if state.kinds.custom_on_providers:
+        sections["provider_kinds"] = _encode_now(list(state.kinds.custom_on_providers))
     if fleet.load_reports.by_row:
         sections["measured"] = _encode_records(
             NodeMeasured, _sorted_by_row(fleet.load_reports.by_row), strings

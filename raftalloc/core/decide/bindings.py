@@ -31,7 +31,6 @@ from raftalloc.core.model.quantities import (
     KINDS_PER_REQUEST_MAX,
     NODE,
     Vector,
-    kind_scope,
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -124,7 +123,7 @@ def _node_demand(state: State, row: int) -> Vector:
     return tuple(
         (names[kind], amount)
         for kind, amount, _ in state.allocations.parts(row)
-        if kind_scope(names[kind]) == NODE
+        if state.kinds.scope(names[kind]) == NODE
     )
 
 
@@ -133,6 +132,8 @@ def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
             return Rejection(rejections.UNKNOWN_KIND, f"resources.{kind}", kind)
+        if kind in state.kinds.custom_on_providers:
+            return Rejection(rejections.WRONG_SCOPE, f"resources.{kind}", kind)
     get = state.allocations.get
     current = _node_demand(state, row)
     is_resized = demand != current

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 
 from raftalloc.core.model import rejections
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.events import (
     Event,
     KindDefined,
 )
-from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.core.model.quantities import KINDS_MAX, PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
 
@@ -18,15 +19,31 @@ OPERATOR_HEADROOM = 16
 
 
 def define_kinds(
-    state: State, kinds: Iterable[str], field: str, *, is_scoped: bool = False
+    state: State,
+    kinds: Iterable[str],
+    field: str,
+    *,
+    is_scoped: bool = False,
+    offered_by: int | None = None,
 ) -> Generator[Event, None, Rejection | None]:
-    """Register new resource kinds, or return a rejection if there would be too many."""
-    new = [kind for kind in kinds if state.kinds.column(kind) < 0]
+    """Register new resource kinds, or return a rejection if there would be too many.
+
+    `offered_by` is the scope of the supplier that has these kinds. Only a supplier defines a custom one.
+    """
+    new = []
+    for kind in kinds:
+        if state.kinds.column(kind) >= 0:
+            if is_custom_kind(kind) and offered_by not in (None, state.kinds.scope(kind)):
+                return Rejection(rejections.WRONG_SCOPE, f"{field}.{kind}", kind)
+        elif offered_by is None and is_custom_kind(kind):
+            return Rejection(rejections.UNKNOWN_KIND, f"{field}.{kind}", kind)
+        else:
+            new.append(kind)
     limit = KINDS_MAX
     if is_scoped and state.rules.operator_headroom:
         limit -= OPERATOR_HEADROOM
     if new and len(state.kinds) + len(new) > limit:
         return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", limit),))
     for kind in new:
-        yield KindDefined(kind)
+        yield KindDefined(kind, provider=offered_by == PROVIDER and is_custom_kind(kind))
     return None

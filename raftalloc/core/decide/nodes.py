@@ -30,6 +30,7 @@ from raftalloc.core.model.commands import (
     RemoveNode,
     Uncordon,
 )
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CORDONED,
@@ -93,7 +94,8 @@ def _register(state: State, node: NodeRegistered) -> Decision:
     rejection = _check_registration(state, node, existing) or _check_fleet_totals(state, node, row)
     if rejection is not None:
         return rejection
-    rejection = yield from define_kinds(state, (kind for kind, _ in node.capacity), "capacity")
+    scope = PROVIDER if node.provider else NODE
+    rejection = yield from define_kinds(state, dict(node.capacity), "capacity", offered_by=scope)
     if rejection is not None:
         return rejection
     event = replace(node, attributes=_effective_attributes(state, node))
@@ -122,7 +124,7 @@ def _check_registration(
     """Reject a mix-up of node and provider, or one more row than the fleet may have."""
     scope = PROVIDER if node.provider else NODE
     for kind, _ in node.capacity:
-        if kind_scope(kind) != scope:
+        if kind_scope(kind) != scope and not is_custom_kind(kind):
             return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
     takes_ordered_node_id = node.provider and node.node_id in state.pools.managed
     if takes_ordered_node_id or (existing is not None and existing.provider != node.provider):

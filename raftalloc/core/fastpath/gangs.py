@@ -17,7 +17,7 @@ from raftalloc.core.fastpath.queue_guard import (
     unplanned_nodes,
 )
 from raftalloc.core.fastpath.wakeup_guard import contested_nodes
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE
 from raftalloc.core.placement.timeline import full_spare_table
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.state.fleet.node_search import CLOSED
@@ -54,7 +54,7 @@ def gang_fits(state: State, run: Run) -> bool:
 
 def _can_avoid_planned_starts(state: State, run: Run, demand: DemandParts) -> bool:
     """Return whether the kernel can skip nodes with planned starts instead of stopping."""
-    on_nodes = [kind_scope(state.kinds.names[kind]) == NODE for kind, _ in demand]
+    on_nodes = [state.kinds.scope(state.kinds.names[kind]) == NODE for kind, _ in demand]
     return all(on_nodes) and bool(ranks_behind_planned(state, run).all())
 
 
@@ -83,7 +83,7 @@ def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) ->
     duration_ms = run.inputs.duration_ms.item(0)
     end_ms = state.now_ms + duration_ms if duration_ms else FOREVER_MS
     for kind, amount in demand:
-        if kind_scope(state.kinds.names[kind]) == NODE:
+        if state.kinds.scope(state.kinds.names[kind]) == NODE:
             needs_node = True
             fitting = np.maximum(_free_until(state, kind, end_ms), 0) // amount
             np.minimum(members_per_node, fitting, out=members_per_node)

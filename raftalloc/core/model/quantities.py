@@ -1,7 +1,8 @@
 """Resource kinds, canonical units and numeric bounds.
 
-A kind is one of nine base names, optionally with a subtype (`disk.nvme`). Each kind has its own
-column in the capacity matrix, so a request for `disk` never matches `disk.nvme`.
+A kind is one of nine base names, optionally with a subtype (`disk.nvme`), or a custom name
+(see `custom_kinds`). Each kind has its own column in the capacity matrix, so a request for `disk`
+never matches `disk.nvme`.
 
 Quantities are int64 values in canonical units: 1024 per GB (MiB) for memory and disk, and 1000 per
 unit otherwise. The core never rounds them; `raftalloc.values` rounds typed amounts.
@@ -72,7 +73,7 @@ def base_kind(kind: str) -> str:
 
 
 def is_valid_kind(kind: str) -> bool:
-    """Check for a base name with an optional `.[a-z0-9_-]{1,64}`. GPUs have no subtypes."""
+    """Check for a built-in name with an optional `.[a-z0-9_-]{1,64}`. GPUs have no subtypes."""
     base, dot, subtype = kind.partition(".")
     if base not in BASE_KINDS:
         return False
@@ -90,12 +91,12 @@ def unit_scale(kind: str) -> int:
 
 def display_unit(kind: str) -> str:
     """Return the name of the display unit, such as `GB` or `cores`."""
-    return UNIT_OF_BASE[base_kind(kind)]
+    return UNIT_OF_BASE.get(base_kind(kind), "units")
 
 
 @lru_cache(1024)
 def kind_scope(kind: str) -> int:
-    """Return `NODE` or `PROVIDER`."""
+    """Return `NODE` or `PROVIDER`. Only `Kinds.scope` knows whether a custom kind is a provider's."""
     return PROVIDER if base_kind(kind) in _PROVIDER_BASES else NODE
 
 

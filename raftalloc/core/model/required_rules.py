@@ -31,6 +31,7 @@ from raftalloc.core.model.commands import (
     SetQueue,
 )
 from raftalloc.core.model.constraints import needs_rules_2
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.periods import is_billed_kind
 from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4
 
@@ -119,8 +120,19 @@ def required_rules(command: Command) -> int:
         RULES_2 if _has_rules_2_value(command) else RULES_1,
         RULES_3 if _has_billed_value(command) else RULES_1,
         RULES_3 if _caps_concurrency(command) else RULES_1,
+        RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         *_added_fields_in_use(command).values(),
     )
+
+
+def offered_kinds(command: Command) -> list[str]:
+    """Return the kinds that a command offers on a node, a provider or a pool's template."""
+    if isinstance(command, commands.RegisterNode | pools.SetPool):
+        return [kind for kind, _ in command.capacity]
+    if isinstance(command, commands.MergeNode):
+        keys = [key.partition(".") for key, _ in command.values + command.discovered]
+        return [name for group, _, name in keys if group == "capacity"]
+    return []
 
 
 def drop_newer_fields(command: Command, version: int) -> tuple[Command, list[str]]:

@@ -16,7 +16,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
@@ -49,7 +49,7 @@ def find_awaited_rows(state: State) -> Mask:
             if supplier:  # An empty ID marks a resource without a supplier.
                 continue
             is_enough = capacity[:, state.kinds.column(kind)] >= amount
-            if kind_scope(kind) == NODE:
+            if state.kinds.scope(kind) == NODE:
                 node_masks.append(is_enough)
             else:
                 awaited |= is_enough & ~fleet.is_node

@@ -19,7 +19,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.jit import Column, Octets
-from raftalloc.core.model.quantities import KINDS_MAX, NODE, kind_scope
+from raftalloc.core.model.quantities import KINDS_MAX, NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
@@ -132,7 +132,7 @@ def _find_exclusions(state: State, demand: Demand) -> Column:
     # Exclude every kind of every provider (all bits set), then allow the usable ones.
     excluded[list(fleet.providers())] = -1
     for column, kind in enumerate(state.kinds.names):
-        if kind_scope(kind) != NODE:
+        if state.kinds.scope(kind) != NODE:
             work.spend(5 + len(fleet.providers()) // 4)
             excluded[ready_providers(state, demand, column)] &= ~bit(column)
     return excluded

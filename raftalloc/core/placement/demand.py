@@ -10,7 +10,7 @@ import numpy as np
 from raftalloc.core.model.commands import BEST_FIT, FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
-from raftalloc.core.model.quantities import GPU, NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import GPU, NODE, Vector
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
@@ -138,7 +138,7 @@ def compile_demand(
         column = state.kinds.column(kind)
         if column < 0:
             return kind
-        parts = node_parts if kind_scope(kind) == NODE else provider_parts
+        parts = node_parts if state.kinds.scope(kind) == NODE else provider_parts
         parts.append((column, amount))
     compiled = Demand(
         resources=demand,

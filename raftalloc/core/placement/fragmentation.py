@@ -37,7 +37,7 @@ from numpy.typing import NDArray
 
 from raftalloc.core import work
 from raftalloc.core.model.placement_spec import TypicalDemand
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.free_capacity import FreeCapacity
@@ -136,7 +136,7 @@ class FragmentationModel:
                 continue
             parts = []
             for kind, amount in demand.items():
-                if kind_scope(kind) == NODE:
+                if state.kinds.scope(kind) == NODE:
                     index = column_indexes.setdefault(state.kinds.column(kind), len(column_indexes))
                     parts.append((index, amount))
             units, devices = split_gpu(gpu)

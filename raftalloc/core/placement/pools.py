@@ -20,7 +20,7 @@ from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
-from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.state.fleet.inventory import Mask
@@ -217,7 +217,7 @@ def reserved_on_new_node(state: State, booking: ReservationMade) -> Vector:
     stated = dict(pool.capacity) if pool else {}
     needed = []
     for kind, amount in booking.demand:
-        if kind_scope(kind) != NODE:
+        if state.kinds.scope(kind) != NODE:
             continue
         if amount <= stated.get(kind, 0):
             amount = min(amount, real.get(kind, amount))

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quantities import NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import NODE, Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.root import State
@@ -35,7 +35,7 @@ def chosen_providers(state: State, demand: Demand, column: int) -> Sequence[int]
 
 def constraints_select_providers(state: State, demands: Iterable[Vector]) -> bool:
     """Return whether the constraints of a request with these demands apply to providers."""
-    scopes = [kind_scope(kind) for demand in demands for kind, _ in demand]
+    scopes = [state.kinds.scope(kind) for demand in demands for kind, _ in demand]
     return state.rules.provider_choice and bool(scopes) and NODE not in scopes
 
 

@@ -34,7 +34,7 @@ from raftalloc.core.model.commands import (
     SPREAD,
     WORST_FIT,
 )
-from raftalloc.core.model.quantities import GPU, NODE, kind_scope
+from raftalloc.core.model.quantities import GPU, NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, LEVEL_BITS, fragmentation_delta
 from raftalloc.core.placement.free_capacity import FreeCapacity
@@ -185,7 +185,7 @@ def _utilization_after(
     measured_columns = fleet.load_reports.columns if measured else ()
     for column, kind in enumerate(state.kinds.names):
         # Skip kinds that no node offers.
-        if not fleet.totals[column] or kind_scope(kind) != NODE:
+        if not fleet.totals[column] or state.kinds.scope(kind) != NODE:
             continue
         node_total = fleet.matrix.capacity[:, column].take(rows)
         has_kind = node_total > 0

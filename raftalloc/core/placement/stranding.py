@@ -17,7 +17,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.fleet.matrix import Column
@@ -75,7 +75,9 @@ def current_mix(state: State, capacity: FreeCapacity) -> dict[int, int]:
     Proportions compare shares of fleet capacity, not raw amounts. Kinds with none are left out.
     """
     weights = state.fleet.matrix.weights.tolist()
-    columns = [column for column, kind in enumerate(state.kinds.names) if kind_scope(kind) == NODE]
+    columns = [
+        column for column, kind in enumerate(state.kinds.names) if state.kinds.scope(kind) == NODE
+    ]
     root = state.quotas.row(ROOT)
     shares: dict[int, int] = {}
     for column in columns:

@@ -16,7 +16,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model import records
 from raftalloc.core.model.events import Promised, Queued
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.records import AHEAD, FREE, OVERTAKING, BlockerSets, Change
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
@@ -201,7 +201,7 @@ class _Contest:
         is_changed = False
         for change in self._fleet_changes:
             if change.what == records.ATTRIBUTE or (
-                change.what == records.ADD and kind_scope(change.kind) == NODE
+                change.what == records.ADD and self._state.kinds.scope(change.kind) == NODE
             ):
                 return found
             if change.subject and fleet.is_node[row := fleet.row(change.subject)]:

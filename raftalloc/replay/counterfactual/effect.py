@@ -10,8 +10,9 @@ from raftalloc.analytics.waits import WaitHistogram
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import Allocate, Entry
+from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.events import DEADLINE, Granted, Queued, Refused, Withdrawn
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, is_valid_kind
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.errors import Compacted, InvalidRequest
 from raftalloc.replay.counterfactual.relief import CAPACITY_CAUSES, QUOTA_CAUSES, Relief
 from raftalloc.replay.counterfactual.runner import ASSUMPTIONS, Overrides, evaluate
@@ -128,7 +129,7 @@ class _Outcomes:
 
 def can_replay(bottleneck: analytics_pb2.Bottleneck) -> bool:
     """Return whether an amount relieves it. The log lacks the calls that rate limits held back."""
-    return bottleneck.cause in (*CAPACITY_CAUSES, *QUOTA_CAUSES) and is_valid_kind(bottleneck.kind)
+    return bottleneck.cause in (*CAPACITY_CAUSES, *QUOTA_CAUSES) and is_kind(bottleneck.kind)
 
 
 async def replay_relief(

@@ -142,7 +142,7 @@ class AllocatorServicer:
     ) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
         await self._writer.admit_batch(request, len(request.requests), call)
-        check = partial(call.authority.check, self._engine.state)
+        check = partial(self._writer.check, call)
         requests = allocate_batch.parse(request, call.principal, self._request_cache(call), check)
         rows = requests.rows
         if request.largest_first:
@@ -156,7 +156,7 @@ class AllocatorServicer:
     async def Apply(self, request: Message, call: Call) -> allocator_pb2.ApplyResponse:
         """Submit a columnar batch in one log entry. See `convert.batch_request`."""
         await self._writer.admit_batch(request, batch_request.estimate_rows(request), call)
-        check = partial(call.authority.check, self._engine.state)
+        check = partial(self._writer.check, call)
         rows = batch_request.parse(request, call.principal, self._request_cache(call), check)
         rows = self._writer.fail_refused_rows(rows)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None

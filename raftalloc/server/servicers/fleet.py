@@ -17,9 +17,11 @@ from raftalloc.core.access.targets import node_target
 from raftalloc.core.model import commands, node_layers, rejections
 from raftalloc.core.model.access import ClaimNodes
 from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.events import NodeRegistered
+from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.required_rules import offered_kinds, required_rules
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Rejected, Unavailable
@@ -65,6 +67,7 @@ class FleetServicer:
         if command.node_id == UNPLACED:
             raise InvalidRequest("node_id", f"{UNPLACED} is reserved", "choose another name")
         check_registration(self._engine.state, call.authority, command)
+        kind_count = len(self._engine.state.kinds)
         before = self._engine.state.fleet.find(command.node_id)
         try:
             outcome = await self._register(command, request.idempotency, call)
@@ -78,11 +81,19 @@ class FleetServicer:
         if self._api_rate_limit and self._engine.state.rules_version >= RULES_2:
             await self._add_rate_limits(request, call)
         node = views.node(self._engine.state, command.node_id)
+        kinds = self._engine.state.kinds.names
+        notes = [
+            f"{kind} is a new resource kind. Kinds are never removed; {len(kinds)} of {KINDS_MAX} exist"
+            for kind in kinds[kind_count:]
+            if is_custom_kind(kind) and kind in offered_kinds(command)
+        ]
+        if command.provider:
+            notes += self._note_pooling(command.node_id, before, call)
         return fleet_pb2.RegisterNodeResponse(
             node=responses.node_to_proto(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
-            notes=self._note_pooling(command.node_id, before, call) if command.provider else (),
+            notes=notes,
         )
 
     def _note_pooling(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:

@@ -31,6 +31,7 @@ from raftalloc.server.auth.quotas import check_delegation, confine_change
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
+from raftalloc.server.registered_kinds import check_kinds
 from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
 from raftalloc.server.status import INDEX, RULES, rejection_to_error
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
@@ -148,7 +149,7 @@ class Writer:
         if not isinstance(envelopes, CommandColumns):
             state = self._engine.state
             for each in envelopes:
-                call.authority.check(state, each.command)
+                self.check(call, each.command)
             if state.rules_version < RULES_VERSION:
                 commands = [each.command for each in envelopes]
                 if state.recovery.paused_index:
@@ -170,6 +171,14 @@ class Writer:
         if len(envelopes) > URGENT_COMMANDS_MAX:
             await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
         return result
+
+    def check(self, call: Call, command: Command) -> None:
+        """Raise Forbidden or InvalidRequest if the caller cannot submit a command in this state."""
+        state = self._engine.state
+        call.authority.check(state, command)
+        # A new leader may not have applied a registration yet. The state machine then decides.
+        if self._proposer.is_active_leader or state.rules_version < RULES_4:
+            check_kinds(state, command)
 
     async def has_rules(self, version: int) -> bool:
         """Return whether the cluster uses rules `version` or later."""

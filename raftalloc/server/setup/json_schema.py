@@ -27,6 +27,7 @@ def build_json_schema() -> dict[str, Any]:
             each for each in BASE_KINDS if (kind_scope(each) == PROVIDER) == (name == "Provider")
         ]
         _allow_kinds(tables[name], kinds)
+        tables[name]["additionalProperties"] = {"type": "number", "description": "A custom kind."}
     settings = {
         "parent": "The parent quota.",
         "weight": "Fair-share weight.",

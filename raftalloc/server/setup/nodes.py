@@ -15,6 +15,7 @@ from raftalloc.config import Config
 from raftalloc.core.model import access, node_layers, quantities
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import InvalidRequest
@@ -111,7 +112,8 @@ def parse_node(
     models = [] if provider else settings.pop("gpu_model", [])
     request.capacity.update(parse_limits(settings, field="capacity"))
     for kind in request.capacity:
-        if (quantities.kind_scope(kind) == quantities.PROVIDER) != provider:
+        is_misplaced = (quantities.kind_scope(kind) == quantities.PROVIDER) != provider
+        if is_misplaced and not is_custom_kind(kind):
             owner = "node" if provider else "provider"
             raise InvalidRequest(kind, f"is a {owner} resource", f"declare it under {owner}s")
     gpus, rest = divmod(request.capacity.get(GPU, 0), quantities.DEVICE_UNITS)

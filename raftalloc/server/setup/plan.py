@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from google.protobuf.message import Message
@@ -22,13 +23,14 @@ from raftalloc.config import Config
 from raftalloc.config.document import flatten
 from raftalloc.core.model.access import MANAGE_QUOTAS
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.rejections import RULES_UNKNOWN
-from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.required_rules import offered_kinds, required_rules
 from raftalloc.errors import Forbidden, Rejected
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
 from raftalloc.server.setup.quotas import quota_defaults
 from raftalloc.server.setup.rehearsal import check_reservations
-from raftalloc.server.setup.sections import create_handlers
+from raftalloc.server.setup.sections import create_handlers, write_position
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +71,12 @@ class Plan:
     def initial_commands(self) -> list[Command]:
         """Return the commands for an empty cluster, except for the queue. Raises ConfigError."""
         self._wanted.pop("queue", None)
-        commands: list[Command] = []
+        by_section: dict[str, list[Command]] = {}
         for handler in self._handlers:
             if requests := [each.request for each in self._resolve(handler).values()]:
-                commands += handler.commands(requests)
-        return commands
+                by_section[handler.section] = list(handler.commands(requests))
+        sections = sorted(by_section, key=self._write_order())
+        return [command for section in sections for command in by_section[section]]
 
     async def compare(self, client: Client) -> None:
         """Read the cluster and find the changes. Raises ConfigError for a bad reference."""
@@ -116,6 +119,8 @@ class Plan:
                 (deletions if step.is_deletion else self._writes).append(
                     _Write(handler, step, changes)
                 )
+        position = self._write_order()
+        self._writes.sort(key=lambda write: position(write.handler.section))
         self._writes += sorted(deletions, key=lambda each: -self._handlers.index(each.handler))
 
     def check_reservations(self) -> None:
@@ -187,6 +192,20 @@ class Plan:
                 await check_subtypes(client.usage, (each.request for each in quotas.values()))
             )
         return rejections
+
+    def _write_order(self) -> Callable[[str], int]:
+        """Return the sort key of sections. Capacity follows its quotas, unless it has a custom kind."""
+        offered = [
+            kind
+            for handler in self._handlers
+            if handler.section in ("pools", "nodes", "providers")
+            and handler.section in self._wanted
+            for command in handler.commands(
+                [each.request for each in self._wanted[handler.section].values()]
+            )
+            for kind in offered_kinds(command)
+        ]
+        return partial(write_position, suppliers_first=any(map(is_custom_kind, offered)))
 
     def _resolve(self, handler: Handler[Any]) -> Entries[Any]:
         context = self._context

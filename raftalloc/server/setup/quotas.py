@@ -19,6 +19,7 @@ from raftalloc.config.quotas import DEFAULT, ROOT, check_parents
 from raftalloc.config.source import Section
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, WEIGHT_ONE, Command
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.periods import COST, budget_unit, format_unit_seconds
 from raftalloc.server.convert import quotas as convert
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step, without_empty
@@ -147,6 +148,8 @@ def _entry(node: QuotaNode, source: Section | None = None) -> Entry[QuotaNode]:
         if not isinstance(settings[cap.kind], str) and (rate := _as_rate(cap)):
             settings[cap.kind] = rate
             allowance.budgets.remove(cap)
+    for kind in filter(is_custom_kind, node.limits):  # A bare name would be an unknown setting.
+        settings[f"max_{kind}"] = settings.pop(kind)
     if node.HasField("weight") and node.weight != WEIGHT_ONE:
         settings["weight"] = _thousandths(node.weight)
     present = {descriptor.name: value for descriptor, value in allowance.ListFields()}

@@ -14,6 +14,7 @@ from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert.reservations import parse_reserve
 from raftalloc.server.setup.handler import Context, Handler
 from raftalloc.server.setup.reservations import ReservationHandler
+from raftalloc.server.setup.sections import write_position
 
 
 def check_reservations(
@@ -23,7 +24,10 @@ def check_reservations(
     if ROOT not in context.current["quotas"]:
         return  # A scoped caller sees too little of the cluster to tell.
     batch: list[Command] = [commands.SwitchRules(RULES_VERSION)]
-    for handler in (each for each in handlers if each.section in ReservationHandler.needs):
+    needed = (each for each in handlers if each.section in ReservationHandler.needs)
+    for handler in sorted(
+        needed, key=lambda each: write_position(each.section, suppliers_first=True)
+    ):
         entries = context.result[handler.section].values()
         # Implicit quotas must stay implicit, but discovered nodes count.
         if requests := [

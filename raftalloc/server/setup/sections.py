@@ -42,6 +42,11 @@ def create_handlers() -> list[Handler[Any]]:
     ]
 
 
+def write_position(section: str, *, suppliers_first: bool) -> int:
+    """Return a stable sort key for writes. Quotas and prices can only name a registered custom kind."""
+    return int(not (suppliers_first and section in ("pools", "nodes", "providers")))
+
+
 async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str, Any]:
     """Return the set-up as the values of a file. Anything that is left out is named to `warn`."""
     document: dict[str, Any] = {}

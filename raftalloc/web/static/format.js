@@ -18,6 +18,7 @@ export const UNITS = {
   query_capacity: [1000, "queries/s"],
   api_quota: [1000, "requests/min"],
 };
+const CUSTOM_SCALE = 1000;
 const RATE_BUDGETS = { api_quota: [60, "requests"], query_capacity: [1, "queries"] };
 
 const NUMBERS = [0, 1, 2, 3].map((digits) => new Intl.NumberFormat("en-US", { maximumFractionDigits: digits }));
@@ -50,7 +51,7 @@ export function percent(fraction) {
   return `${fraction < 1 ? Math.min(Math.round(fraction * 100), 99) : Math.round(fraction * 100)}%`;
 }
 
-export const amount = (kind, units) => number(units / (UNITS[base(kind)]?.[0] ?? 1));
+export const amount = (kind, units) => number(units / (UNITS[base(kind)]?.[0] ?? (isBilled(kind) ? 1 : CUSTOM_SCALE)));
 
 /** Formats the unit-seconds of a budget as a number and its unit. */
 export function budget(kind, unitSeconds) {

@@ -235,6 +235,7 @@ COMMANDS: tuple[Command, ...] = (
 
 EVENTS: tuple[Event, ...] = (
     events.KindDefined("disk.nvme"),
+    events.KindDefined("licence", provider=True),
     events.WeightsSet((("cpu", 4_398_046_511), ("memory", 68_719_476_736))),
     events.NodeRegistered(
         "n1", provider=False, capacity=(("cpu", 64_000), ("gpu", 2000)), devices=("A100", "T4"),

@@ -225,7 +225,7 @@ def test_unknown_kind_suggests_the_closest_or_lists_all():
         expect_invalid(allocate, request(resources={"memroy": 1})).remedy == "did you mean memory?"
     )
     assert all(
-        kind in expect_invalid(allocate, request(resources={"xyz": 1})).remedy
+        kind in expect_invalid(allocate, request(resources={"XYZ": 1})).remedy
         for kind in BASE_KINDS
     )
 
@@ -426,7 +426,7 @@ def test_quota_may_forbid_a_kind_with_0():
         ("a", {"cpu": 1}, "measured[1].node_id"),
         ("b", {"cpu": 1001}, "measured[1].shares.cpu"),
         ("b", {"cpu": -1}, "measured[1].shares.cpu"),
-        ("b", {"frob": 1}, "measured[1].shares.frob"),
+        ("b", {"cpus": 1}, "measured[1].shares.cpus"),
         ("b", {"api_quota": 1}, "measured[1].shares.api_quota"),
         ("b", {f"disk.d{n}": 1 for n in range(65)}, "measured[1].shares"),
     ],

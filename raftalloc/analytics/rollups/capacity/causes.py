@@ -23,7 +23,7 @@ from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE
 
 RESERVED: Final = "reserved"
 OUT_OF_SERVICE: Final = "out_of_service"
@@ -57,8 +57,8 @@ def find_shortage(
     inventory: Inventory, need: Need, path: Sequence[str], backlog: Mapping[Series, int]
 ) -> Shortage | None:
     """Return the shortage that blocks a request, or None if it fits or no node ever suits it."""
-    node_kinds = [kind for kind, _ in need.demand if kind_scope(kind) == NODE]
-    provider_kinds = [kind for kind, _ in need.demand if kind_scope(kind) != NODE]
+    node_kinds = [kind for kind, _ in need.demand if inventory.scope(kind) == NODE]
+    provider_kinds = [kind for kind, _ in need.demand if inventory.scope(kind) != NODE]
     is_open = inventory.open_to(path)
     for part in node_kinds[:1] + provider_kinds:
         nodes = Candidates(inventory, need, part, is_open)

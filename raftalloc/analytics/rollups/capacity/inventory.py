@@ -11,6 +11,7 @@ import numpy as np
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array, Names
 from raftalloc.core.model.commands import IN, Constraint
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.events import (
     CORDONED,
     READY,
@@ -21,7 +22,15 @@ from raftalloc.core.model.events import (
     WeightsSet,
 )
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, PoolDeleted, PoolSet
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, KINDS_MAX, NODE, Vector, kind_scope
+from raftalloc.core.model.quantities import (
+    DEVICE_UNITS,
+    GPU,
+    KINDS_MAX,
+    NODE,
+    PROVIDER,
+    Vector,
+    kind_scope,
+)
 from raftalloc.core.state.fleet.inventory import Fleet
 
 InventoryEvent = (
@@ -118,6 +127,13 @@ class Inventory:
         assert node is not None, "fleet row has no registration event"
         return node
 
+    def scope(self, kind: str) -> int:
+        """Return `NODE` or `PROVIDER`. A custom kind has the scope of its present suppliers."""
+        if is_custom_kind(kind) and kind in self.kinds:
+            offered = self.fleet.matrix.capacity[list(self.fleet.providers()), self.kinds[kind]]
+            return PROVIDER if offered.any() else NODE
+        return kind_scope(kind)
+
     def segment(self, row: int) -> Segment:
         segment: Segment = self.segments.decoded[self.segment_of[row]]
         return segment
@@ -175,7 +191,7 @@ class Inventory:
             return np.zeros_like(fleet.is_node)
         mask: Array = fleet.matrix.capacity[:, self.kinds[kind]] > 0
         pool = (Constraint(POOL_ATTRIBUTE, IN, (need.pool,)),) if need.pool else ()
-        if kind_scope(kind) != NODE:
+        if self.scope(kind) != NODE:
             own: Array = mask & fleet.constraint_mask(pool)
             return own if need.pool in self.pools and own.any() else mask
         mask &= fleet.constraint_mask(need.constraints + pool)
@@ -293,8 +309,8 @@ class Candidates:
     def __init__(self, inventory: Inventory, need: Need, kind: str, allowed: Array) -> None:
         self._inventory = inventory
         fleet = inventory.fleet
-        parts = {name: amount for name, amount in need.demand if kind_scope(name) == NODE}
-        parts = parts if kind_scope(kind) == NODE else {}
+        parts = {name: amount for name, amount in need.demand if inventory.scope(name) == NODE}
+        parts = parts if inventory.scope(kind) == NODE else {}
         parts[kind] = need.amount(kind)
         self.kinds, self.amounts = list(parts), np.maximum(list(parts.values()), 1)
         is_supplied = all(name in inventory.kinds for name in parts)

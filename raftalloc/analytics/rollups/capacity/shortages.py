@@ -32,8 +32,9 @@ from raftalloc.analytics.rollups.measures import BLOCKER, CAUSE, EPOCH, FLEET, N
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.events import Queued, Refused
-from raftalloc.core.model.quantities import GPU, is_valid_kind
+from raftalloc.core.model.quantities import GPU
 
 REVIEWED_MAX: Final = 40
 """The forms of pending, and of rejected, requests that one review checks."""
@@ -246,7 +247,7 @@ class Shortages:
         inventory = self._inventory
         need = Need.decode(form.need)
         recorded = _as_recorded(form).cause
-        if not is_valid_kind(recorded.kind):
+        if not is_kind(recorded.kind):
             return None
         nodes = Candidates(inventory, need, recorded.kind, inventory.open_to(self._path(form)))
         if not len(nodes.rows):

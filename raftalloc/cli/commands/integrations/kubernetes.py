@@ -14,6 +14,7 @@ from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.listening import ProbeAddress, parse_probe_address
 from raftalloc.cli.metrics_options import MetricsOptions
 from raftalloc.cli.signals import run_until_signal
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.runtime.controller import Component, run_components
@@ -103,7 +104,7 @@ def _parse_headroom(values: list[str]) -> dict[str, int]:
     words = [word for value in values for word in value.replace(",", " ").split()]
     amounts = parse_resources(words, field="headroom", allow_zero=True) if words else {}
     for kind in amounts:
-        if kind_scope(kind) != NODE:
+        if kind_scope(kind) != NODE or is_custom_kind(kind):
             raise InvalidRequest(
                 "headroom", f"nodes do not supply {kind}", "use cpu, memory or gpu"
             )

@@ -34,9 +34,9 @@ from raftalloc.client.handles.nesting import ENCLOSING_ID, enclosing_tokens
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,
     check_host_size,
-    needs_node,
     pin,
     unknown_host,
+    uses_node,
 )
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.errors import InvalidRequest, Rejected
@@ -272,7 +272,7 @@ async def _pin_to_host(
     client: Client, request: allocator_pb2.AllocateRequest, hostname: str
 ) -> dict[str, fleet_pb2.Node]:
     """Constrain the request to this machine, and return its nodes by ID."""
-    if not needs_node(request):
+    if not await uses_node(client, request):
         return {}
     nodes = {
         node.node_id: node async for node in client.fleet.list_all_nodes() if not node.provider

@@ -34,6 +34,7 @@ from raftalloc.core.model.pools import (
     SetPool,
     with_pool,
 )
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -51,7 +52,7 @@ def set_pool(state: State, command: SetPool) -> Decision:
         rejection = _check_promised_nodes(state, existing, pool)
     if rejection is not None:
         return rejection
-    rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "template")
+    rejection = yield from define_kinds(state, dict(command.capacity), "template", offered_by=NODE)
     if rejection is not None:
         return rejection
     is_changed = existing is None or existing != replace(pool, version=existing.version)

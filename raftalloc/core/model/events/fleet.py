@@ -12,13 +12,15 @@ from raftalloc.core.model.quantities import Vector
 
 @dataclass(frozen=True, slots=True)
 class KindDefined:
-    """A resource subtype was registered for the first time.
+    """A resource subtype or custom kind was registered for the first time.
 
     Attributes:
-        kind: Dotted name, such as `disk.nvme`.
+        kind: Its name, such as `disk.nvme` or `browser`.
+        provider: Whether it is a custom kind that providers supply, instead of nodes.
     """
 
     kind: str
+    provider: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftalloc.core.model.calendars import format_utc
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import PROVIDER, display_unit, format_quantity, kind_scope
 from raftalloc.core.model.rejections.codes import (
@@ -18,11 +19,13 @@ from raftalloc.core.model.rejections.codes import (
     TERMS,
     UNKNOWN_ALLOCATION,
     UNSATISFIABLE,
+    WRONG_SCOPE,
 )
 from raftalloc.core.model.rejections.record import NUMBER_MAX, Rejection, UnreadyNode
 from raftalloc.core.model.rejections.spec import (
     COMPACTED,
     COMPACTED_LIVE,
+    CUSTOM_KIND,
     NO_GPU,
     NO_MATCH,
     NO_NODE,
@@ -57,7 +60,7 @@ CODES: Final = tuple(_BY_CODE)
 
 NODES_NAMED_MAX: Final = 3
 _PLURAL_AFTER_ONE: Final = re.compile(
-    r"(?<![\w.])1 (allocation|connection|core|GPU|member|node|request|reservation)s\b"
+    r"(?<![\w.])1 (allocation|connection|core|GPU|member|node|request|reservation|unit)s\b"
 )
 
 
@@ -77,6 +80,8 @@ def describe(rejection: Rejection) -> str:
         if kind:
             values["kind"] = kind
     values["supplier"] = "provider" if kind_scope(rejection.subject) == PROVIDER else "node"
+    if is_custom_kind(rejection.subject):
+        values["supplier"] = "node or provider"
     template, _ = _select_wording(rejection)
     if rejection.lost_nodes:
         values["lost_nodes"] = rejection.lost_nodes
@@ -173,9 +178,17 @@ def _variant_key(rejection: Rejection) -> str:
         return field + NO_MATCH
     kind = field.removeprefix("resources.")
     if code == UNSATISFIABLE and numbers.get(f"largest.{kind}") == 0:
+        if is_custom_kind(kind):
+            return CUSTOM_KIND
         if kind_scope(kind) == PROVIDER:
             return NO_PROVIDER
         return NO_GPU if kind == "gpu" else NO_NODE
+    if (
+        code == WRONG_SCOPE
+        and field.endswith(f".{rejection.subject}")
+        and is_custom_kind(rejection.subject)
+    ):
+        return CUSTOM_KIND
     if field == "duration_ms" and "request" in numbers:
         return PLANNED
     if code == UNKNOWN_ALLOCATION and numbers:

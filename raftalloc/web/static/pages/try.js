@@ -7,7 +7,6 @@ import { empty, loaded, panel } from "../widgets/layout.js";
 import { explanationView } from "../widgets/requests.js";
 
 const OPTIONS = ["agent_type", "priority", "count", "duration", "pool", "gpu_models", "constraints", "gang"];
-const isKind = (name) => Object.hasOwn(UNITS, name.split(".")[0]);
 
 export default {
   title: "Try a request",
@@ -15,8 +14,8 @@ export default {
   hasHistory: true,
   view(params) {
     const given = (isWanted) => Object.fromEntries(Object.entries(params).filter(([name]) => isWanted(name)));
-    const resources = given(isKind);
     const offered = queryAt("utilization").data?.kinds.map(({ kind }) => kind) ?? Object.keys(UNITS);
+    const resources = given((name) => offered.includes(name) || Object.hasOwn(UNITS, name.split(".")[0]));
     const answer = Object.keys(resources).length
       ? loaded(queryAt("try_request", { resources, ...given((name) => OPTIONS.includes(name)) }), explanationView)
       : empty("Enter at least one amount to see whether it would start, and where.");

@@ -14,6 +14,7 @@ from raftalloc.core.model.rejections.codes import (
     WRONG_SCOPE,
 )
 from raftalloc.core.model.rejections.spec import (
+    CUSTOM_KIND,
     NO_GPU,
     NO_MATCH,
     NO_NODE,
@@ -131,6 +132,11 @@ SPECS: Final = (
                 "run `raftalloc agent` on a machine that has one, or `raftalloc node register NAME --gpu MODEL:COUNT`",
             ),
             Variant(
+                CUSTOM_KIND,
+                "no node or provider that the request may use offers {kind}",
+                "run `raftalloc node register NAME KIND=AMOUNT`, with `--provider` for a provider",
+            ),
+            Variant(
                 NO_PROVIDER,
                 "no provider of {kind} is registered",
                 "run `raftalloc node register NAME KIND=AMOUNT --provider`",
@@ -220,6 +226,11 @@ SPECS: Final = (
             "other resources on nodes"
         ),
         variants=(
+            Variant(
+                CUSTOM_KIND,
+                "{subject} cannot be on both nodes and providers, and is already on the other",
+                "register it as it was first registered, or use another name",
+            ),
             Variant(
                 "provider",
                 "{subject} is already registered and cannot change between node and provider",
