@@ -27,7 +27,7 @@ def test_measured_load_is_sent_and_shown(fake_cluster, raftalloc):
     assert "cpu=62.5 %" in raftalloc("node", "list").stdout
 
 
-@pytest.mark.parametrize("word", ["cpu", "cpu=101", "cpu=-1", "cpu=1.25", "cpu=x", "frob=1"])
+@pytest.mark.parametrize("word", ["cpu", "cpu=101", "cpu=-1", "cpu=1.25", "cpu=x", "cpus=1"])
 def test_invalid_measurement_is_a_usage_error(fake_cluster, raftalloc, word):
     result = raftalloc("node", "heartbeat", "n-1", "--measure", word)
     assert result.exit_code == Exit.USAGE
