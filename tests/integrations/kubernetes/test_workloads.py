@@ -2,18 +2,21 @@
 
 import asyncio
 from contextlib import aclosing
+from pathlib import Path
 
 import pytest
 
 from raftalloc.integrations.kubernetes.apiserver.api import PODS, Api
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.jobs import Jobs
+from tests.doc_examples import code_blocks
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import container, eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
+GUIDE = Path(__file__).parents[3] / "docs/guides/kubernetes.md"
 URGENT = {"priorityClassName": "test-critical"}
 PORT = [container(cpu=1) | {"ports": [{"containerPort": 80, "hostPort": 80}]}]
 
@@ -64,6 +67,23 @@ def set_quota_owner(site, owner):
 
 def await_resource_quota(site, name):
     eventually(lambda: (site.plane.get(f"{site.path}/resourcequotas/{name}") or {}).get("status"))
+
+
+def test_the_second_job_of_the_guide_waits_for_the_first(site):
+    def create_job():
+        arguments = ["-n", site.namespace, "create", "-f", "-", "-o", "jsonpath={.metadata.name}"]
+        return site.plane.run("kubectl", *arguments, stdin=code_blocks(GUIDE, "yaml")[0])
+
+    site.add_node()
+    cli(site.system, f"quota set {site.namespace} cpu=2")
+    first = create_job()
+    eventually(lambda: len(site.placed()) == 2)
+    second = create_job()
+    assert f"{site.namespace}: not enough cpu" in site.await_event(second, "Queued")
+    assert [name for name in site.pods() if not name.startswith(first)] == []
+
+    finish(site)
+    eventually(lambda: [name.startswith(second) for name in site.placed()] == [True, True])
 
 
 @pytest.mark.parametrize("is_tainted", [False, True])
