@@ -6,30 +6,29 @@ Converters accept any well-formed name, because only the state knows which ones 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftalloc.core.model import commands
+from raftalloc.core.model.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.bindings import Rebind
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.costs import SetPrices
-from raftalloc.core.model.custom_kinds import is_custom_kind
-from raftalloc.core.model.quantities import BASE_KINDS, NODE
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement.providers import all_demands
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.keywords import suggest
+from raftalloc.values.kinds import check_registered
+
+_API_PRICE_HINT: Final = f"; for an API, end the name with one of :{', :'.join(BILLED_DIMENSIONS)}"
 
 
 def check_kinds(state: State, command: Command) -> None:
     """Raise InvalidRequest if a command uses a custom kind that is not registered."""
     kinds = state.kinds
+    hint = _API_PRICE_HINT if isinstance(command, SetPrices) else ""
     for field, kind in _used_kinds(command):
-        if kinds.column(kind) < 0 and is_custom_kind(kind):
-            raise InvalidRequest(
-                f"{field}.{kind}",
-                f"{kind} is not a valid resource kind, as no node or provider has offered it",
-                f"{suggest(kind, kinds.names)}use one of {', '.join(BASE_KINDS)}, or add it with "
-                f"`raftalloc node register NAME {kind}=AMOUNT` (and --provider if it is cluster-wide)",
-            )
+        if kinds.column(kind) < 0:
+            check_registered(kind, kinds.names, f"{field}.{kind}", hint)
     if isinstance(command, commands.Reserve) and command.nodes != 1:
         scopes = [kinds.scope(kind) for kind, _ in command.demand]
         if scopes and NODE not in scopes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from raftalloc.core.model.custom_kinds import OTHER_NAMES, is_custom_kind
@@ -40,6 +40,17 @@ def parse_kind(name: object, field: str) -> str:
         f"{hint}use one of {', '.join(BASE_KINDS)}, a subtype such as disk.nvme, or a custom kind "
         "(for GPU types, use gpu_models)",
     )
+
+
+def check_registered(kind: str, registered: Collection[str], field: str, hint: str = "") -> None:
+    """Raise InvalidRequest for a custom kind that is not registered. `hint` ends the remedy."""
+    if kind not in registered and is_custom_kind(kind):
+        raise InvalidRequest(
+            field,
+            f"{kind} is not a valid resource kind, as no node or provider has offered it",
+            f"{suggest(kind, (*BASE_KINDS, *registered))}use one of {', '.join(BASE_KINDS)}, or add it "
+            f"with `raftalloc node register NAME {kind}=AMOUNT` (and --provider if it is cluster-wide){hint}",
+        )
 
 
 def parse_budget_kind(name: object, field: str) -> str:

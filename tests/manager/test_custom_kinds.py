@@ -70,6 +70,7 @@ def test_only_registration_creates_a_kind(manager):
         ),
         lambda: manager.set_quota("team", {"browsr": 1}),
         lambda: manager.set_prices({"browsr": 1}),
+        lambda: manager.usage_report(rates={"browsr": 1}),
         lambda: manager.reserve_resources("w", "earliest", "1h", {"browsr": 1}),
     ):
         with pytest.raises(InvalidRequest, match="did you mean browser"):
@@ -92,3 +93,9 @@ def test_number_of_kinds_is_limited(manager):
 def test_export_applies_without_changes(manager, tmp_path):
     (tmp_path / "export.yaml").write_text(manager.export_config())
     assert not manager.apply_config(tmp_path / "export.yaml")
+
+
+def test_budget_limits_a_custom_kind(manager):
+    manager.set_quota("tester", {}, budgets={"browser": "1h/day"})
+    with pytest.raises(Rejected, match="budget"):
+        manager.acquire(browser=1, agent_id="tester_1", duration="2h")

@@ -58,7 +58,6 @@ from raftalloc.core.model.quantities import (
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     Vector,
-    is_valid_kind,
     unit_scale,
 )
 from raftalloc.core.model.quota_spec import (
@@ -236,7 +235,7 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
         raise InvalidRequest("amounts_unit_s", "is empty", "delegate at least one resource kind")
     for kind, amount in request.amounts_unit_s.items():
         field = f"amounts_unit_s.{validation.quote(kind)}"
-        if not is_valid_kind(kind):
+        if not validation.is_valid_kind(kind):
             raise InvalidRequest(field, "is not a valid resource kind", "use a kind such as gpu")
         validation.int_in_range(field, amount, 1, AMOUNT_S_MAX)
     token = validation.hash_token("token", request.token)
@@ -258,7 +257,7 @@ def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
         if message.kind != COST and message.at_zero == PREEMPT:
             problem = "cannot be preempt, because allocations use no tokens"
             raise InvalidRequest(f"{field}.at_zero", problem, "use refuse, or a cost budget")
-    elif not is_valid_kind(message.kind):
+    elif not validation.is_valid_kind(message.kind):
         problem = f"{validation.quote(message.kind)} is not a valid resource kind"
         raise InvalidRequest(f"{field}.kind", problem, "use a kind such as gpu or disk.nvme")
     if message.period not in PERIOD_NAMES:

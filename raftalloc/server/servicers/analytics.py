@@ -25,6 +25,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import costs
 from raftalloc.server.status import rejection_to_error
+from raftalloc.values.kinds import check_registered
 from raftalloc.values.zones import parse_zone
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ class AnalyticsServicer:
     ) -> analytics_pb2.TrendsResponse:
         """Return time series of capacity, demand and request outcomes."""
         _check_period(request)
-        _check_kind(request.kind)
+        _check_kind(self._engine.state, request.kind)
         request.by = request.by and validation.one_of("by", request.by, trends.GROUPINGS)
         if validation.duration_ms("step_ms", request.step_ms) % MINUTE_MS:
             raise InvalidRequest("step_ms", "is not a whole number of minutes", "use 1m, 1h or 1d")
@@ -82,7 +83,7 @@ class AnalyticsServicer:
         self, request: analytics_pb2.ForecastRequest, call: Call
     ) -> analytics_pb2.ForecastResponse:
         """Forecast demand against the current capacity and budgets."""
-        _check_kind(request.kind)
+        _check_kind(self._engine.state, request.kind)
         forecast.check_horizon(request.horizon_ms or HOUR_MS)
         state = self._engine.state
         scope = call.scope
@@ -150,9 +151,10 @@ def _check_period(request: Any) -> None:
         raise InvalidRequest("until_ms", "is not after the start", "use a later end time")
 
 
-def _check_kind(kind: str) -> None:
+def _check_kind(state: State, kind: str) -> None:
     if kind:
         validation.vector("kind", {kind: 1}, 1, 1)
+        check_registered(kind, state.kinds.names, "kind")
 
 
 def _check_pool(state: State, call: Call, pool: str) -> str:

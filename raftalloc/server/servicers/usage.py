@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import responses
 from raftalloc.server.convert.reports import check_report
 from raftalloc.server.convert.rollups import parse_query
 from raftalloc.service.fsm.retention import first_index_since
+from raftalloc.values.kinds import check_registered
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import usage_pb2
@@ -43,13 +45,19 @@ class UsageServicer:
         state = self._engine.state
         # State time does not advance in an idle cluster, but clients use this value as "now".
         at_ms = max(self._clock.now_ms(), state.now_ms)
-        return responses.utilization_to_proto(views.utilization(state), self._engine.index, at_ms)
+        response = responses.utilization_to_proto(
+            views.utilization(state), self._engine.index, at_ms
+        )
+        response.custom_kinds.extend(filter(is_custom_kind, state.kinds.names))
+        return response
 
     async def Report(
         self, request: ledger_pb2.ReportRequest, call: Call
     ) -> ledger_pb2.ReportResponse:
         """Report usage and cost over a period."""
         check_report(request)
+        for rate in request.rates:
+            check_registered(rate.kind, self._engine.state.kinds.names, f"rates.{rate.kind}")
         data = await self._rollups.run(call, "report", request.SerializeToString())
         response = ledger_pb2.ReportResponse.FromString(data)
         folded = self._rollups.index

@@ -201,11 +201,17 @@ EXAMPLES = {
     ),
 }  # fmt: skip
 
-FLEET = """
+LONGEST_KINDS = {
+    kind.ljust(32, "x"): 1
+    for kind in ("cpu", "gpu", "memory", "api_quota", "query_capacity", "cost", "tokens")
+}
+FLEET = f"""
 nodes:
-  large: {cpu: 1125899906842.624, gpu: 1, gpu_model: T4, attributes: {pool: main, rack: 1}}
+  large: {{cpu: 1125899906842.624, gpu: 1, gpu_model: T4, attributes: {{pool: main, rack: 1}}}}
+providers:
+  custom: {LONGEST_KINDS}
 """
-"""Enough for the largest reservation."""
+"""Enough for the largest reservation. A kind's name at its longest is that of a custom kind."""
 
 
 def is_map(field):

@@ -22,8 +22,10 @@ from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.client.model import price_tables
 from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.config.document import Document
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
+from raftalloc.values.kinds import check_registered
 from raftalloc.values.text import csv_cell, show
 from raftalloc.values.zones import month_bounds
 
@@ -138,6 +140,7 @@ def report(
             )
             request.from_ms, end_ms = month_bounds(calendar.month, zone, now_ms)
             request.until_ms = end_ms if end_ms <= now_ms else 0
+        await _check_custom_kinds(client, prices, rates)
         request.rates.extend(prices.rates)
         return await client.usage.report(request, timeout=connection.timeout)
 
@@ -187,6 +190,21 @@ def _read_resource_rates(path: Path) -> analytics_pb2.PriceList:
         remedy = "store them with `raftalloc price set --rates`, and use `raftalloc analyze cost`"
         raise InvalidRequest("rates", f"this report cannot use the dated prices in {path}", remedy)
     return prices
+
+
+async def _check_custom_kinds(
+    client: Client, prices: analytics_pb2.PriceList, path: Path | None
+) -> None:
+    """Reject a rate for an unregistered kind here, so that the error names its file."""
+    kinds = [rate.kind for rate in prices.rates if is_custom_kind(rate.kind)]
+    if not kinds:
+        return
+    registered = (await client.usage.utilization()).custom_kinds
+    try:
+        for kind in kinds:
+            check_registered(kind, registered, f"rates.{kind}")
+    except InvalidRequest as error:
+        raise InvalidRequest(error.field, f"{error.problem} ({path})", error.remedy) from error
 
 
 def _print_report(report: UsageReport) -> None:
