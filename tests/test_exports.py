@@ -33,6 +33,7 @@ PUBLIC = [
     "Forbidden",
     "GangLayout",
     "GangRole",
+    "GpuCard",
     "HistoryRecord",
     "InvalidRequest",
     "KindQuota",
