@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from time import time_ns
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from opentelemetry import context, trace
@@ -92,6 +93,25 @@ class Tracer:
         parent = _PROPAGATOR.extract(metadata, context.Context())
         span = self._start(path[1:], _rpc_attributes(path), parent, kind=trace.SpanKind.SERVER)
         return self._activate(span, is_failure)
+
+    def http_span(self, method: str, headers: Mapping[str, str]) -> AbstractContextManager[Span]:
+        """Run an incoming HTTP request in a child of the span that `headers` name, or in a new trace."""
+        parent = _PROPAGATOR.extract(headers, context.Context())
+        attributes = {"http.request.method": method}
+        return self._activate(
+            self._start("raftalloc.proxy", attributes, parent, kind=trace.SpanKind.SERVER)
+        )
+
+    def finish_http_span(
+        self, span: Span, status: int, attributes: Attributes, events: Mapping[str, float]
+    ) -> None:
+        """Record the response, and events by their age in seconds. Only a 5xx status is an error."""
+        span.set_attributes({**attributes, "http.response.status_code": status})
+        for name, seconds in events.items():
+            span.add_event(name, timestamp=time_ns() - round(seconds * 1e9))
+        if status >= 500:
+            span.set_attribute("error.type", str(status))
+            span.set_status(trace.StatusCode.ERROR)
 
     @contextmanager
     def batch_span(self, members: Iterable[Span | None]) -> Iterator[None]:

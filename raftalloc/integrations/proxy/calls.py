@@ -11,6 +11,7 @@ from raftalloc.integrations.proxy.errors import overloaded
 if TYPE_CHECKING:
     from raftalloc.errors import RaftallocError
 
+CALLER_GONE: Final = 499  # as in nginx
 PRINCIPAL_SHARE: Final = 2
 """One principal can take this fraction of a `Capacity`, so that it cannot shut out the others."""
 
@@ -24,6 +25,10 @@ class OpenCall:
         is_admitted: Whether the call has left the queue.
         has_responded: Whether the response has started.
         interruption: The reason for which the proxy ended the call early.
+        sent_at: The event loop's time when the call was sent upstream, or 0.
+        answered_at: The time when the upstream's response started, or 0.
+        status: The status of the response to the caller.
+        code: The proxy's own error code, if it made that response.
     """
 
     scope: asyncio.Timeout
@@ -31,6 +36,10 @@ class OpenCall:
     is_admitted: bool = False
     has_responded: bool = False
     interruption: RaftallocError | None = None
+    sent_at: float = 0
+    answered_at: float = 0
+    status: int = CALLER_GONE
+    code: str = ""
 
     def interrupt(self, reason: RaftallocError) -> None:
         if self.interruption is None:

@@ -131,11 +131,15 @@ class Gateway:
     ) -> Relay:
         relay = Relay(request.route, await self._admit(request, plan), hides_usage=hides_usage)
         request.call.is_admitted = True
+        now = asyncio.get_running_loop().time
+        request.call.sent_at = now()
+        request.call.answered_at = 0
         try:
             await relay.send(self._session, request.http.method, request.headers, content)
         except BaseException:
             relay.close()
             raise
+        request.call.answered_at = now()
         return relay
 
     async def _admit(self, request: _Request, plan: Plan | None) -> Exchange:

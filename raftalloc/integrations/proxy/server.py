@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.integrations.proxy.calls import OpenCall
+from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall
 from raftalloc.integrations.proxy.errors import ProxyError, to_response
+from raftalloc.integrations.proxy.monitoring import CallMonitor
 from raftalloc.listener import PARSER_LOG
 from raftalloc.security.names import is_loopback
 from raftalloc.telemetry.proxy_metrics import ProxySample
@@ -32,7 +33,6 @@ HANDSHAKE_SECONDS: Final = 10.0
 LOG_SECONDS: Final = 10.0
 _BACKLOG: Final = 2_048
 _FLUSH_SECONDS: Final = 1.0
-_CALLER_GONE: Final = 499  # as in nginx
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class ProxyServer(web.Server):
         self._idle: dict[web.RequestHandler, None] = {}
         self._calls: set[OpenCall] = set()
         self._drained = asyncio.Event()
-        self._responses: Counter[tuple[str, int, str]] = Counter()
+        self._monitor = CallMonitor()
         self._quiet_until: dict[tuple[str, str], float] = {}
 
     async def start(self, host: str, port: int, certificate: HttpsCertificate | None = None) -> int:
@@ -94,7 +94,8 @@ class ProxyServer(web.Server):
 
     def sample(self) -> ProxySample:
         calls = Counter((each.upstream, each.is_admitted) for each in self._calls)
-        return ProxySample(self._responses, calls, self._gateway.buffered.used)
+        monitor = self._monitor
+        return ProxySample(monitor.responses, calls, self._gateway.buffered.used, monitor.latency)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
@@ -118,8 +119,10 @@ class ProxyServer(web.Server):
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         call = OpenCall(asyncio.timeout(None))
-        status = _CALLER_GONE
-        code = ""
+        with self._monitor.watch(request, call):
+            return await self._serve(request, call)
+
+    async def _serve(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         self._idle.pop(request.protocol, None)
         self._calls.add(call)
         try:
@@ -127,19 +130,19 @@ class ProxyServer(web.Server):
                 raise _stopping()
             async with call.scope:
                 response = await self._gateway.forward(request, call)
-            status = response.status
+            call.status = response.status
         except Exception as error:  # noqa: BLE001 - `_explain` logs the unexpected ones
             status, headers, body = to_response(call.interruption or _explain(error))
             response = web.json_response(body, status=status, headers=headers)
-            code = body["error"]["code"]
+            call.status = status
+            call.code = body["error"]["code"]
             if status >= 500:
-                self._warn(call.upstream, code, body["error"]["message"])
+                self._warn(call.upstream, call.code, body["error"]["message"])
             if (
                 call.has_responded and request.transport
             ):  # A clean end would pass for a whole response.
                 request.transport.abort()
         finally:
-            self._responses[call.upstream, status, code] += 1
             self._calls.remove(call)
             if request.transport is not None:
                 self._idle[request.protocol] = None
@@ -164,7 +167,7 @@ def _explain(error: Exception) -> RaftallocError:
     if isinstance(error, RaftallocError):
         return error
     if isinstance(error, ConnectionError | TimeoutError):
-        return ProxyError(_CALLER_GONE, "", "the caller stopped reading")
+        return ProxyError(CALLER_GONE, "", "the caller stopped reading")
     # The message and the local variables could hold a key or a prompt.
     frames = "".join(traceback.format_tb(error.__traceback__))
     _log.error("a call failed with %s\n%s", type(error).__name__, frames)
