@@ -18,6 +18,7 @@ from raftalloc.core.model.access import ALLOCATE
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.errors import overloaded
 from raftalloc.integrations.proxy.headers import AGENT, PRIORITY, QUOTA, WORKFLOW
+from raftalloc.tracing.switch import leave_trace
 from raftalloc.values.keywords import parse_enum
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class Account:
         return self._check
 
     async def _run_check(self) -> None:
+        leave_trace()  # The check outlives the call that started it.
         try:
             self._accept(await self._client.access.who_am_i())
         except RaftallocError as error:
