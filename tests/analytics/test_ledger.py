@@ -58,11 +58,7 @@ def add_span(totals: Counter, state: State, from_ms: int, to_ms: int) -> None:
 
 
 def build_ledger(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledger:
-    """Build a ledger from the state at `from_ms` and the events up to `until_ms`.
-
-    Leader changes are left out: the state and budgets count an allocation until its end is
-    recorded, even after an outage. `rollups/test_fold.py` covers that rule.
-    """
+    """Build a ledger from the state at `from_ms` and the events up to `until_ms`."""
     state = State.genesis()
     rest = list(enumerate(log, 1))
     while rest and rest[0][1][0].at_ms <= from_ms:
@@ -72,11 +68,17 @@ def build_ledger(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> L
     open_ledger(ledger, entries.decode_state(entries.encode_state(state)))
     for _, (entry, records) in rest:
         if entry.at_ms <= until_ms:
-            ledger.add(
-                entry.at_ms, [each for each in records if type(each.event) is not LeaderTook]
-            )
+            ledger.add(entry.at_ms, records)
     ledger.close(until_ms)
     return ledger
+
+
+def without_leader_changes(log):
+    """Drop the events after which a ledger, unlike the state, stops counting overdue work."""
+    return [
+        (entry, [each for each in records if type(each.event) is not LeaderTook])
+        for entry, records in log
+    ]
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=6)))
@@ -124,7 +126,7 @@ def test_undrawn_time_is_charged_to_the_owner(settings, activation, reserved_cpu
 def assert_balanced(log, from_ms: int, until_ms: int) -> None:
     expected = totals_from_states(log, from_ms, until_ms)
     for by in GROUPINGS:
-        ledger = build_ledger(log, by, from_ms, until_ms)
+        ledger = build_ledger(without_leader_changes(log), by, from_ms, until_ms)
         assert ledger.discrepancies() == {}
         found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
         found.update({("overdrawn", kind): units for kind, units in ledger.overdrawn.items()})
@@ -136,6 +138,29 @@ def assert_balanced(log, from_ms: int, until_ms: int) -> None:
 KINDS = ("cpu", "memory", "gpu", "api_quota", "api_quota.openai")
 HUGE_BUDGETS = QuotaSpec(budgets=tuple(Budget(kind, 10**14, MONTH, warnings=()) for kind in KINDS))
 TREE = (("org", "root"), ("team", "org"), ("t0", "team"), ("t1", "team"), ("t2", "org"))
+
+
+def migration_overlap(log, from_ms: int) -> Counter:
+    """Compute (quota, kind) -> unit-ms that replacements used while their originals still ran.
+
+    The ledger debits this capacity, but a budget charges a migration once.
+    """
+    overlap: Counter = Counter()
+    state = State.genesis()
+    for index, (entry, records) in enumerate(log, 1):
+        follows_outage = any(type(each.event) is LeaderTook for each in records)
+        for row in state.allocations.live_rows().tolist():
+            if not state.allocations.get(row, "replaces"):
+                continue
+            until_ms = entry.at_ms
+            if follows_outage:
+                until_ms = min(until_ms, state.allocations.get(row, "ends_ms") or until_ms)
+            span_ms = max(0, until_ms - max(state.now_ms, from_ms))
+            for quota in state.quotas.chain(state.allocations.get(row, "quota")):
+                for kind, amount, _ in state.allocations.parts(row):
+                    overlap[state.quotas.names[quota], state.kinds.names[kind]] += amount * span_ms
+        fold(state, records, index=index, at_ms=entry.at_ms)
+    return overlap
 
 
 @pytest.mark.slow
@@ -156,6 +181,7 @@ def test_budget_spending_equals_ledger_debits(seed: int):
     walk.flush()
     state, end_ms = walk.harness.state, walk.harness.state.now_ms
     from_ms = max(START_MS, start_of(MONTH, end_ms))
+    overlap = migration_overlap(log, from_ms)
     total = dict.fromkeys(KINDS, 0)
     for level, names in ((2, ("team", "t2")), (1, ("org",))):
         debited: Counter = Counter()
@@ -164,7 +190,7 @@ def test_budget_spending_equals_ledger_debits(seed: int):
         for name in names:
             accounts = state.budgets.by_row[state.quotas.row(name)]
             spent = {one.budget.kind: one.spent_at(end_ms) for one in accounts}
-            assert spent == {kind: debited[name, kind] for kind in KINDS}
+            assert spent == {kind: debited[name, kind] - overlap[name, kind] for kind in KINDS}
             assert any(spent.values()) or from_ms > START_MS
             if name != "org":
                 total = {kind: total[kind] + spent[kind] for kind in KINDS}
