@@ -127,6 +127,13 @@ class Request:
     def on_providers(self) -> Demand:
         return tuple((k, a) for k, a in self.demand if is_cluster_wide(k))
 
+    def matches(self, row: Row) -> bool:
+        """Return whether a row passes the constraints. Providers must only if no node is needed."""
+        if row.event.provider and self.on_node():
+            return True
+        attributes = dict(row.event.attributes)
+        return all(holds(attributes.get(c.key), c) for c in self.constraints)
+
 
 Place = tuple[str, tuple[str, ...], Demand]
 """The node ID or '', the supplier of each demanded kind, and (device, units) pairs."""
@@ -356,6 +363,7 @@ class World(Limits, QueueOrder, NodeLoad):
                 row_id: free
                 for row_id in self.in_order()
                 if self.rows[row_id].event.provider and self.rows[row_id].state == READY
+                if request.matches(self.rows[row_id])
                 if (free := min(self.free(row_id, kind, t) for t in moments(row_id))) >= amount
             }
             if not fits:
@@ -377,11 +385,10 @@ class World(Limits, QueueOrder, NodeLoad):
 
     def node_fits(self, row_id: str, request: Request, moments: list[int | None]) -> bool:
         row = self.rows[row_id]
-        attributes = dict(row.event.attributes)
         return (
             not row.event.provider
             and row.state == READY
-            and all(holds(attributes.get(c.key), c) for c in request.constraints)
+            and request.matches(row)
             and all(self.free(row_id, k, t) >= a for k, a in request.on_node() for t in moments)
             and self._devices(row_id, request, moments) is not None
         )
@@ -389,9 +396,7 @@ class World(Limits, QueueOrder, NodeLoad):
     def could_serve(self, row_id: str, request: Request) -> bool:
         """Return whether a row is ready and matches, ignoring its capacity."""
         row = self.rows[row_id]
-        attributes = dict(row.event.attributes)
-        matches = all(holds(attributes.get(c.key), c) for c in request.constraints)
-        return row.state == READY and (row.event.provider or matches)
+        return row.state == READY and request.matches(row)
 
     def devices_fit(self, row_id: str, request: Request) -> bool:
         return bool(self._devices(row_id, request, [None]))
@@ -421,8 +426,9 @@ class World(Limits, QueueOrder, NodeLoad):
         return True
 
     def members_on_empty_fleet(self, request: Request) -> int:
+        providers = [r for r in self.rows.values() if r.event.provider and request.matches(r)]
         counts = [
-            sum(r.capacity.get(kind, 0) // amount for r in self.rows.values() if r.event.provider)
+            sum(r.capacity.get(kind, 0) // amount for r in providers)
             for kind, amount in request.on_providers()
         ]
         if request.on_node():
