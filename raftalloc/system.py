@@ -167,7 +167,8 @@ class SystemDisk:
             os.close(descriptor)
             raise DataDirectoryError(
                 f"{Path(path).parent}: in use by pid {holder}; stop that process, or share one "
-                "allocator between processes: run `raftalloc up` and set RAFTALLOC_ENDPOINTS"
+                "allocator between processes: run `raftalloc up --detach --register`, and pass its "
+                "local/group.toml as config_path or set RAFTALLOC_ENDPOINTS to its addresses"
             ) from error
         try:
             os.ftruncate(descriptor, 0)

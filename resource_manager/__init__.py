@@ -25,7 +25,7 @@ from raftalloc import (
     ResourceRequest,
     UtilizationMetrics,
 )
-from raftalloc.manager.backend import ENDPOINTS_VARIABLE
+from raftalloc.config.clients import ENDPOINTS_VARIABLE
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import pools_pb2

@@ -8,6 +8,7 @@ parameters (see `option_groups`).
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +19,7 @@ import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.arguments import seconds_parser
-from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.discovery import Source, find_endpoints
 from raftalloc.cli.option_groups import (
     command_parameters,
     group_arguments,
@@ -29,8 +30,7 @@ from raftalloc.cli.output import Exit
 from raftalloc.cli.suggestions import add_name_suggestion
 from raftalloc.client.client import Client
 from raftalloc.config import find_client_tls, load_config
-from raftalloc.config.clients import find_local_directory
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import ConfigError, InvalidRequest, RaftallocError, Rejected
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
@@ -44,10 +44,10 @@ if TYPE_CHECKING:
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
-DEFAULT_ENDPOINTS: Final = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 TIMEOUT_SECONDS: Final = 10.0
 REPORT_TIMEOUT_SECONDS: Final = 90.0
 _PANEL: Final = "Connection and output"
+_EXPLICIT: Final = Source("option")
 
 Endpoint = Annotated[
     list[str] | None,
@@ -57,7 +57,8 @@ Endpoint = Annotated[
         metavar="HOST:PORT",
         envvar="RAFTALLOC_ENDPOINTS",
         help="Replica address; repeat or separate with commas. Default: the cluster in ./local "
-        "(here or in a parent directory), else 127.0.0.1:7001-7003.",
+        "(here or in a parent directory), the saved connection, your only running cluster, "
+        "or 127.0.0.1:7001-7003.",
         rich_help_panel=_PANEL,
     ),
 ]
@@ -105,10 +106,20 @@ class Connection:
     as_json: bool
     stale: bool = False
     config: Config | None = None
+    source: Source = _EXPLICIT
 
     def tls(self) -> TlsFiles | None:
         """Return the client's TLS files, or None for plaintext."""
-        return self.config.tls_files("client") if self.config else find_client_tls(self.endpoints)
+        if self.config:
+            return self.config.tls_files("client")
+        candidates = self.source.candidates
+        # A TLS variable shows that the caller means the cluster on the default ports.
+        if candidates and not any(name.startswith("RAFTALLOC_TLS_") for name in os.environ):
+            raise ConfigError(
+                f"you are running several clusters, in {', '.join(candidates)}; "
+                "choose one with --config or --endpoint, or run the command beside its directory"
+            )
+        return find_client_tls(self.endpoints)
 
     def call(self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
         """Run `operation` with a new client, close the client and return the result."""
@@ -145,15 +156,6 @@ async def cluster_now_ms(client: Client) -> int:
     """Return the later of the cluster clock and the local clock; an idle cluster's clock lags."""
     usage = await client.usage.utilization()
     return max(usage.at_ms, SystemClock().wall_ms())
-
-
-def resolve_endpoints(values: Sequence[str] | None) -> tuple[str, ...]:
-    """Return the explicit endpoints, else those of the local cluster, else the defaults."""
-    if values:
-        words = [word.strip() for text in values for word in text.split(",")]
-        return tuple(word for word in words if word)
-    cluster = LocalCluster.find(find_local_directory())
-    return tuple(cluster.endpoints) if cluster else DEFAULT_ENDPOINTS
 
 
 def cluster_command(
@@ -197,8 +199,8 @@ def _with_connection(
         as_json |= _is_json(output_format)
         with exit_on_error(as_json=as_json, command=run):
             config = load_config(cluster_config) if cluster_config else None
-            endpoints = resolve_endpoints(config.endpoints() if config else endpoint)
-            connection = Connection(endpoints, timeout, as_json, stale, config)
+            endpoints, source = find_endpoints(endpoint, config)
+            connection = Connection(endpoints, timeout, as_json, stale, config, source)
             command(connection, **group_arguments(parameters, values))
             if stale:
                 output.print_line("stale read: recent changes may be missing", error=True)

@@ -35,6 +35,7 @@ from raftalloc.agent.host import process_start_ticks
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config, load_connection
+from raftalloc.config.user import AllocatorRecord
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.system import SystemClock
 
@@ -205,6 +206,11 @@ class LocalCluster:
             self._processes[replica_id] = Process.spawn(module, arguments, self.log(replica_id))
         self._write_run_file()
         return to_start
+
+    def record_for_user(self) -> None:
+        """Let the user's commands find the started cluster from any directory."""
+        processes = tuple((each.pid, each.started_ticks) for each in self._processes.values())
+        AllocatorRecord("cluster", str(self.directory.resolve()), processes).save()
 
     def signal(self, replica_id: str, signum: signal.Signals) -> bool:
         """Signal a replica. Return False if it was not running."""

@@ -6,7 +6,8 @@ In order of precedence:
 2. `RAFTALLOC_TLS_CA`, `RAFTALLOC_TLS_CERTIFICATE` and `RAFTALLOC_TLS_KEY` name single files. With
    `RAFTALLOC_TOKEN`, the CA alone is enough.
 3. `RAFTALLOC_TLS_DIRECTORY` contains ca.pem, client.pem and client-key.pem.
-4. If the endpoints belong to the cluster that `find_local_directory` finds, its client files are used.
+4. The client files of a known cluster with one of the endpoints: the one that `find_local_directory`
+   finds, the saved connection, or one that the user started with `raftalloc up`.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.config.load import load_connection
 from raftalloc.config.source import env_var_name
+from raftalloc.config.user import load_allocator_records, load_saved_connection
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterator, Mapping
 
+ENDPOINTS_VARIABLE: Final = "RAFTALLOC_ENDPOINTS"
 LOCAL_DIRECTORY: Final = "local"
 _FILES: Final = ("ca", "certificate", "key")
 
@@ -53,7 +56,7 @@ def find_client_tls(
         return TlsFiles(overrides["ca"])
     if directory or any(overrides.values()):
         return _from_environment(directory, overrides)
-    files = _from_local_cluster(endpoints)
+    files = _from_known_clusters(endpoints)
     if files is None and mode == "mutual":
         raise ConfigError(
             f"environment: {env_var_name('tls', 'mode')}: mutual TLS requires certificates; "
@@ -92,15 +95,35 @@ def _from_environment(directory: str, overrides: Mapping[str, str]) -> TlsFiles:
     return TlsFiles(paths["ca"], paths["certificate"], paths["key"])
 
 
-def _from_local_cluster(endpoints: Collection[str]) -> TlsFiles | None:
-    """Return the client files of the local cluster if it serves any of `endpoints`."""
+def _from_known_clusters(endpoints: Collection[str]) -> TlsFiles | None:
+    """Return the client files of the first known cluster that serves any of `endpoints`."""
+    unreadable = None
+    for known, files in _known_clusters():
+        if _normalize(endpoints) & _normalize(known):
+            if files is None or os.access(files.key, os.R_OK):
+                return unreadable if files is None else files
+            # In another user's directory, the saved connection may hold the caller's own key.
+            unreadable = unreadable or files
+    return unreadable
+
+
+def _known_clusters() -> Iterator[tuple[Collection[str], TlsFiles | None]]:
+    yield from _started_cluster(find_local_directory())
+    with suppress(ConfigError):  # A damaged connection must not stop calls to other clusters.
+        if saved := load_saved_connection():
+            yield saved.endpoints, saved.tls
+    for record in load_allocator_records():
+        if record.kind == "cluster" and record.has_processes():
+            yield from _started_cluster(Path(record.directory))
+
+
+def _started_cluster(directory: Path) -> Iterator[tuple[Collection[str], TlsFiles | None]]:
     try:
-        record = json.loads((find_local_directory() / "run.json").read_text(encoding="utf-8"))
+        record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
         config = load_connection(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
-        return None  # No usable local cluster.
-    is_local = _normalize(endpoints) & _normalize(config.endpoints())
-    return config.tls_files("client") if is_local else None
+        return
+    yield config.endpoints(), config.tls_files("client")
 
 
 def _normalize(endpoints: Collection[str]) -> set[str]:

@@ -6,32 +6,28 @@ renewing leases while the application's loop is blocked. Opening and closing blo
 
 from __future__ import annotations
 
-import json
-import logging
 import os
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar
 
-from raftalloc.agent.host import process_start_ticks
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
 from raftalloc.config import find_client_tls, load_config
-from raftalloc.config.clients import find_local_directory
-from raftalloc.config.options import EMBEDDED_REPLICA, Config
+from raftalloc.config.clients import ENDPOINTS_VARIABLE
+from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
+from raftalloc.config.user import load_saved_connection
 from raftalloc.errors import DataDirectoryError, InvalidRequest
+from raftalloc.manager.machine_claim import MachineClaim
+from raftalloc.storage.directory import IDENTITY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.security.files import TlsFiles
-
-ENDPOINTS_VARIABLE: Final = "RAFTALLOC_ENDPOINTS"
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +58,21 @@ def find_cluster(target: Target) -> Target | None:
     if endpoints is None:
         endpoints = os.environ.get(ENDPOINTS_VARIABLE, "").replace(",", " ").split() or None
     if endpoints is None:
-        return None
+        # A program with embedded data keeps it, whichever cluster its user joins later.
+        saved = None if _has_embedded_data() else load_saved_connection()
+        if saved is None:
+            return None
+        endpoints = saved.endpoints
     return Target(None, endpoints, None, target.tls or find_client_tls(endpoints), target.token)
 
 
+def _has_embedded_data() -> bool:
+    base = Path(Storage().data_dir)
+    return os.path.exists(base / EMBEDDED_REPLICA) or os.path.exists(base / IDENTITY)
+
+
 def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
-    """Open the explicit target, else the cluster in the environment, else the default directory."""
+    """Open the explicit target, else the user's cluster, else the default directory."""
     if cluster := find_cluster(target):
         return ClusterBackend(cluster)
     if target.config_path is not None:
@@ -79,7 +84,6 @@ def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     # Import lazily, so that remote clients do not load Raft and RocksDB.
     from raftalloc.server.embedded import default_data_directory
 
-    _warn_about_local_cluster()
     return _open_embedded(target, default_data_directory())
 
 
@@ -88,7 +92,10 @@ def _open_embedded(
 ) -> EmbeddedBackend:
     if target.token:
         raise InvalidRequest("token", "is for a cluster", "pass endpoints as well, or omit it")
-    return EmbeddedBackend.share(directory, config)
+    backend = EmbeddedBackend.share(directory, config)
+    if target.data_dir is None:  # An explicit directory is private on purpose, as in a test.
+        backend.machine_claim.make()
+    return backend
 
 
 class ClusterBackend:
@@ -138,6 +145,7 @@ class EmbeddedBackend:
 
         self._directory = directory
         self._users = 0
+        self.machine_claim = MachineClaim(directory)
         self.thread = LoopThread()
         try:
             self._replica = self.thread.block_on(
@@ -159,26 +167,8 @@ class EmbeddedBackend:
             if self._users:
                 return
             del self._open[os.getpid(), self._directory]
+            self.machine_claim.withdraw()
             try:
                 self.thread.block_on(self._replica.close())
             finally:
                 self.thread.stop()
-
-
-def _warn_about_local_cluster() -> None:
-    """Warn if `raftalloc up` is running here, because the CLI then talks to another allocator."""
-    directory = find_local_directory()
-    try:
-        record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
-        is_running = any(process_start_ticks(row["pid"]) for row in record["replicas"].values())
-        config_path = record["config"]
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        return
-    if is_running:
-        _log.warning(
-            "this manager uses a private embedded allocator, not the cluster that is running in "
-            "%s; to use the cluster, pass config_path=%r or set %s",
-            directory,
-            config_path,
-            ENDPOINTS_VARIABLE,
-        )

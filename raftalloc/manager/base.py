@@ -48,7 +48,8 @@ class ManagerBase:
         """Configure the manager. Nothing is opened until its first use.
 
         Without `config_path`, `endpoints` or `data_dir`, the manager uses the cluster in
-        `RAFTALLOC_ENDPOINTS`. If that is not set, it runs a durable replica in this process.
+        `RAFTALLOC_ENDPOINTS`, or else the one that `raftalloc connect` saved. Without either, it runs
+        a durable replica in this process. Existing embedded data wins over a saved connection.
 
         Args:
             config_path: A TOML or YAML file. The manager connects to the replicas that it lists or,
@@ -56,7 +57,8 @@ class ManagerBase:
             endpoints: Replica addresses, as "host:port".
             data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
             tls: Client certificate files, or the directory containing them. Defaults to those of
-                the configuration file, the `RAFTALLOC_TLS_*` variables or the cluster in ./local.
+                the configuration file, the `RAFTALLOC_TLS_*` variables, or the user's own files
+                for the cluster.
             timeout: Deadline for each RPC in seconds, including retries.
             token: A bearer token for a cluster. Defaults to `RAFTALLOC_TOKEN`.
 

@@ -14,7 +14,7 @@ from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions
 from raftalloc.client.handles.session import Session
-from raftalloc.manager.backend import ClusterBackend, Target, open_backend
+from raftalloc.manager.backend import ClusterBackend, EmbeddedBackend, Target, open_backend
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -78,6 +78,8 @@ class Connection:
                 )
                 await agent.start()
                 self._agent = agent
+                if isinstance(self._backend, EmbeddedBackend):
+                    self._backend.machine_claim.make()
             return self._agent.node_id
 
     async def stop_agent(self) -> None:

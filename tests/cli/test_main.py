@@ -12,7 +12,7 @@ import pytest
 
 from raftalloc import errors
 from raftalloc.api.v1 import allocator_pb2, types_pb2, usage_pb2
-from raftalloc.cli import connection, output
+from raftalloc.cli import connection, discovery, output
 from raftalloc.cli.output import EXIT_MEANINGS, Exit
 
 
@@ -137,8 +137,8 @@ def test_names_are_not_parsed_as_markup(fake_cluster, raftalloc):
 
 def test_endpoints_come_from_the_option_or_the_defaults(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert connection.resolve_endpoints(["a:1,b:2", "c:3"]) == ("a:1", "b:2", "c:3")
-    assert connection.resolve_endpoints(None) == connection.DEFAULT_ENDPOINTS
+    assert discovery.find_endpoints(["a:1,b:2", "c:3"])[0] == ("a:1", "b:2", "c:3")
+    assert discovery.find_endpoints()[0] == discovery.DEFAULT_ENDPOINTS
 
 
 def test_environment_names_endpoints(fake_cluster, raftalloc, monkeypatch):

@@ -11,6 +11,11 @@ from pathlib import Path
 import pytest
 
 from raftalloc import InvalidRequest, ResourceManager, ResourceRequest, SyncResourceManager
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.client import Client
+from raftalloc.config.user import load_allocator_records
+from raftalloc.server.embedded import open_embedded
+from raftalloc.system import SystemClock
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 
@@ -73,6 +78,44 @@ def test_warns_beside_a_running_local_cluster(caplog, is_running):
     Path("local/run.json").write_text(json.dumps({"config": "group.toml", "replicas": replicas}))
     with SyncResourceManager():
         assert ("private embedded allocator" in caplog.text) == is_running
+
+
+def test_warns_beside_an_embedded_program_in_another_directory(tmp_path):
+    program = "from raftalloc import *; SyncResourceManager().start_resource_tracking()"
+    (tmp_path / "other").mkdir()
+
+    def run_other() -> str:
+        command = [sys.executable, "-c", program]
+        return subprocess.run(
+            command, cwd="other", capture_output=True, text=True, check=True
+        ).stderr
+
+    with SyncResourceManager() as manager:
+        manager.start_resource_tracking()
+        assert f"another is running in {tmp_path / 'raftalloc-data/local'}" in run_other()
+    assert not load_allocator_records()
+
+
+def test_restart_ends_only_the_leases_that_lapsed_meanwhile(run):
+    class Later(SystemClock):
+        def wall_ms(self) -> int:
+            return super().wall_ms() + 120_000
+
+    with SyncResourceManager(data_dir="data") as manager:
+        manager.register_node("box", {"cpu": 3})
+        for agent_id, lease_ttl in (("lapsed", 30), ("long", 600), ("unleased", None)):
+            request = ResourceRequest(agent_id=agent_id, resources={"cpu": 1}, lease_ttl=lease_ttl)
+            assert manager.allocate_resources(request)
+
+    async def list_after_restart():
+        replica = await open_embedded("data", clock=Later())
+        try:
+            async with Client(transport=replica.transport) as client:
+                return (await client.allocator.list(allocator_pb2.ListRequest())).allocations
+        finally:
+            await replica.close()
+
+    assert [each.agent_id for each in run(list_after_restart())] == ["long", "unleased"]
 
 
 PRELUDE = """

@@ -140,6 +140,7 @@ class Workload:
         return self.pick(
             c.TakeLead("r1", gap_ms),
             c.TakeLead("r1", gap_ms, step=True),
+            c.TakeLead("r1", gap_ms, restart=True),
             c.TakeLead("system:restore", gap_ms),
         )
 

@@ -37,7 +37,7 @@ def take_lead(state: State, command: TakeLead) -> Decision:
         skipped = ""
     if state.rules.outage_accounting and command.gap_ms > PLAUSIBLE_STEP_MS:
         yield RetentionSuspended(command.gap_ms)  # First, since retention can run during a pause.
-    yield LeaderTook(command.replica_id, command.gap_ms, skipped)
+    yield LeaderTook(command.replica_id, command.gap_ms, skipped, command.restart)
     return Outcome(DONE)
 
 

@@ -1,6 +1,7 @@
 """Compensate for a gap in cluster time: an outage, a forward step, or the period that a restore lost.
 
-Leases and sessions are extended under every rules version, in `evolve.allocations`. Durations, waits,
+Leases and sessions are extended under every rules version, in `evolve.allocations`. The restart of an
+embedded replica extends no lease or slot, since the holders stopped with it. Durations, waits,
 bearer tokens and reservations keep their times. The rest depends on the kind of gap:
 
                           outage                       step           restore
@@ -62,7 +63,7 @@ def apply_gap(state: State, event: LeaderTook) -> None:
         state.meters.extend_retention(gap_ms)
     if event.skipped == STEP:
         _shift_throttle(state, gap_ms)
-    else:
+    elif not event.restart:
         _extend_slots(state, gap_ms)
 
 

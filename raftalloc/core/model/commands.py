@@ -395,12 +395,14 @@ class SwitchRules:
 class TakeLead:
     """Extend leases by `gap_ms`, the time without a leader. A new leader proposes this first.
 
-    With `step`, a running leader has moved cluster time forward by `gap_ms`.
+    With `step`, a running leader has moved cluster time forward by `gap_ms`. With `restart`, an
+    embedded replica has started: the holders stopped with it, so their leases are not extended.
     """
 
     replica_id: str
     gap_ms: int
     step: bool = False
+    restart: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -104,6 +104,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
     RULES_4: {
         Allocate: ("terms.providers", "terms.constrains_providers"),
         commands.MeasureNode: ("busy_devices",),
+        commands.TakeLead: ("restart",),
     },
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""

@@ -368,6 +368,7 @@ class ComponentBuilder(BuildContext):
             initial=initial_commands(self.config),
             initial_rules=RULES_VERSION,
             pacer=IdPacer(self.ports.clock),
+            embedded=not self.config.replicas,
             bulk_turns=BulkTurns(self.ports.clock),
         )
         self.exit_stack.push_async_callback(proposer.close)

@@ -33,7 +33,7 @@ from raftalloc.core.model.commands import (
     TakeLead,
 )
 from raftalloc.core.model.required_rules import drop_newer_fields
-from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.rules import RULES_3, RULES_4
 from raftalloc.core.state.root import GENESIS_RULES
 from raftalloc.errors import (
     InvalidRequest,
@@ -135,6 +135,7 @@ class Proposer:
         initial_rules: int = GENESIS_RULES,
         on_shed: Callable[[str], None] = lambda _: None,
         pacer: IdPacer | None = None,
+        embedded: bool = False,
     ) -> None:
         """Create a proposer.
 
@@ -157,6 +158,7 @@ class Proposer:
         self._initial_rules = initial_rules
         self._on_shed = on_shed
         self._pacer = pacer
+        self._embedded = embedded
         self._queue: Backlog[ProposalResult] = Backlog()
         self._deferred: list[_Proposal] = []
         self._deferred_commands = 0
@@ -415,7 +417,9 @@ class Proposer:
         term = self._consensus.term
         self._lease_grace.reset()
         gap_ms = self._clock.begin_leadership(self._engine.state.now_ms)
-        command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
+        is_first_term = not self._established_term
+        restart = self._embedded and is_first_term and self._engine.rules_version >= RULES_4
+        command = CommandEnvelope(TakeLead(self._replica_id, gap_ms, restart=restart))
         try:
             applied = await self._propose(self._encode((command, *self._initial_commands())))
         except (Unavailable, OutcomeUnknown) as error:

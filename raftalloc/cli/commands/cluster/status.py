@@ -106,6 +106,7 @@ def status(
     running are listed but not counted.
     """
     statuses = connection.call(lambda client: fetch_statuses(client, with_digest=digest))
+    source = connection.source
     summary = assess_health(statuses)
     problems = list(find_problems(_successful_responses(statuses)))
     warnings = list(find_warnings(_successful_responses(statuses)))
@@ -122,6 +123,7 @@ def status(
                 "problems": [each.text for each in problems],
                 "warnings": [warning.text for warning in warnings],
                 "history_from_ms": _history_from_ms(_successful_responses(statuses)),
+                "connection": {"source": source.kind, "path": source.path},
                 "replicas": {
                     endpoint: {"error": output.error_record(response)}
                     if isinstance(response, RaftallocError)
@@ -132,6 +134,7 @@ def status(
         )
     else:
         _print_status(statuses, summary)
+        output.print_line(f"connection: {source}")
         for problem in problems + warnings:
             output.print_line(f"warning: {problem.text}", note=problem.remedy, error=True)
     if summary.exit_code is not Exit.OK:

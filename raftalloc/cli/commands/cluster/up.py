@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.live import Live
 
+from raftalloc.agent.allocators import running_clusters
 from raftalloc.agent.machine import discover
 from raftalloc.agent.registration import build_report, merge_node
 from raftalloc.api.v1 import fleet_pb2
@@ -107,10 +108,9 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
         output.print_line(f"stopped {', '.join(running)}", note=_killed_note(killed))
     else:
         nearest = find_local_directory()
-        note = f"for the cluster in a parent directory, add --directory {nearest}"
-        output.print_line(
-            f"no replicas are running in {directory}", note=note if nearest.is_absolute() else ""
-        )
+        others = [str(nearest)] if nearest.is_absolute() else running_clusters()
+        note = f"to stop another cluster, add --directory {' or '.join(others)}" if others else ""
+        output.print_line(f"no replicas are running in {directory}", note=note)
 
 
 def _find_or_create_cluster(
@@ -172,8 +172,7 @@ def _generate_with_settings(
 
 async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
     is_new = not _has_data(cluster)
-    started = cluster.start()
-    _print_starting(started)
+    started = _start(cluster)
     try:
         leader = await _wait_ready(cluster, register=register, is_new=is_new)
     except (RaftallocError, asyncio.CancelledError):
@@ -190,7 +189,7 @@ async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: boo
     with shutdown_event() as shutdown:
         async with cluster:
             is_new = not _has_data(cluster)
-            _print_starting(cluster.start())
+            _start(cluster)
             ready = asyncio.create_task(_wait_ready(cluster, register=register, is_new=is_new))
             stop = asyncio.create_task(shutdown.wait())
             await asyncio.wait((ready, stop), return_when=asyncio.FIRST_COMPLETED)
@@ -204,10 +203,13 @@ async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: boo
                 output.print_line("stopping the replicas", error=True)
 
 
-def _print_starting(replica_ids: list[str]) -> None:
-    """Print to stderr, because stdout is reserved for the result, which may be JSON."""
-    if replica_ids:
-        output.print_line("", note=f"starting {', '.join(replica_ids)} ...", error=True)
+def _start(cluster: LocalCluster) -> list[str]:
+    """Start the replicas that are not running, and return their IDs."""
+    started = cluster.start()
+    cluster.record_for_user()
+    if started:  # Stdout is reserved for the result, which may be JSON.
+        output.print_line("", note=f"starting {', '.join(started)} ...", error=True)
+    return started
 
 
 async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) -> str:

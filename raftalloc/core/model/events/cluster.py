@@ -17,11 +17,13 @@ class LeaderTook:
         gap_ms: Time without a leader, or the length of the step.
         skipped: Why the gap is not billed: `step`, or `lost` in a restore.
             Empty for an outage, and before rules version 3.
+        restart: An embedded replica started, which extends no lease.
     """
 
     replica_id: str
     gap_ms: int
     skipped: str = ""
+    restart: bool = False
 
 
 @dataclass(frozen=True, slots=True)

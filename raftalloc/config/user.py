@@ -1,0 +1,176 @@
+"""The user's saved connection and running allocators, in `$XDG_CONFIG_HOME/raftalloc`.
+
+    connection.json     the endpoints that `raftalloc connect` saved
+    credentials/ID/     its ca.pem, client.pem and client-key.pem
+    running/ID.json     one record for each `up` cluster and embedded replica
+
+Only the owner can read these. Each file is replaced atomically, and connection.json last.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final, Literal
+
+from raftalloc.errors import ConfigError
+from raftalloc.security.files import Pem, TlsFiles
+
+_DAMAGED: Final = (ValueError, KeyError, TypeError)
+
+
+def user_directory() -> Path:
+    """Return the directory of the user's files, which may not exist."""
+    base = os.environ.get("XDG_CONFIG_HOME", "")
+    return Path(base if os.path.isabs(base) else os.path.expanduser("~/.config"), "raftalloc")
+
+
+def connection_path() -> Path:
+    return user_directory() / "connection.json"
+
+
+@dataclass(frozen=True, slots=True)
+class SavedConnection:
+    """The cluster that the user has joined. `node_id` is set if this machine was registered there."""
+
+    endpoints: tuple[str, ...]
+    principal: str
+    node_id: str = ""
+
+    @property
+    def directory(self) -> Path:
+        """Running programs reload these files, so only a renewal may reuse the directory."""
+        return user_directory() / "credentials" / _digest(self.principal, *self.endpoints)
+
+    @property
+    def tls(self) -> TlsFiles:
+        return TlsFiles.of_client(self.directory)
+
+
+def load_saved_connection() -> SavedConnection | None:
+    """Return the saved connection, if any. Raises ConfigError if it cannot be used."""
+    path = connection_path()
+    if not os.path.exists(path):
+        return None
+    remedy = "run `raftalloc connect` again, or `raftalloc disconnect`"
+    try:
+        # Otherwise anyone who can write to a shared home, such as /tmp, could redirect the user.
+        if path.stat().st_uid not in (0, os.geteuid()):
+            raise ConfigError(f"{path}: belongs to another user; set HOME to your own directory")
+        record = json.loads(path.read_bytes())
+        endpoints = record["endpoints"]
+        if not (endpoints and isinstance(endpoints, list)):
+            raise ValueError("no endpoints")
+        return SavedConnection(
+            tuple(map(str, endpoints)), str(record["principal"]), str(record["node_id"])
+        )
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}; {remedy}") from error
+    except _DAMAGED as error:
+        raise ConfigError(f"{path}: is damaged; {remedy}") from error
+
+
+def save_connection(connection: SavedConnection, pem: Pem) -> None:
+    """Replace the saved connection and its credentials. Raises OSError."""
+    write_credentials(connection.directory, pem)
+    _write_private(connection_path(), json.dumps(asdict(connection), indent=2).encode())
+    for directory in connection.directory.parent.iterdir():
+        if directory != connection.directory:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def forget_connection() -> bool:
+    """Delete the saved connection and its credentials. Return whether there was one."""
+    existed = os.path.exists(connection_path())
+    if existed:
+        connection_path().unlink()
+    shutil.rmtree(user_directory() / "credentials", ignore_errors=True)
+    return existed
+
+
+def write_credentials(directory: Path, pem: Pem) -> TlsFiles:
+    """Write a client's TLS files for their owner only."""
+    files = TlsFiles.of_client(directory)
+    _write_private(Path(files.ca), pem.ca)
+    _write_private(Path(files.key), pem.key)
+    _write_private(Path(files.certificate), pem.certificate)
+    return files
+
+
+@dataclass(frozen=True, slots=True)
+class AllocatorRecord:
+    """An allocator that the user started on this host. It may have died since.
+
+    Attributes:
+        directory: The absolute path of a cluster's directory, or of an embedded replica's data.
+        processes: The PID and start time of each of its processes.
+    """
+
+    kind: Literal["cluster", "embedded"]
+    directory: str
+    processes: tuple[tuple[int, int], ...]
+
+    def save(self) -> None:
+        """Record the allocator if possible. It must also run without a writable home."""
+        with suppress(OSError):
+            _write_private(self._path(), json.dumps(asdict(self)).encode())
+
+    def has_processes(self) -> bool:
+        """Return whether any of the PIDs is in use. `agent.allocators` also compares start times."""
+        for pid, _ in self.processes:
+            with suppress(OSError, OverflowError):
+                os.kill(pid, 0)
+                return True
+        return False
+
+    def delete(self) -> None:
+        with suppress(OSError):
+            self._path().unlink()
+
+    def _path(self) -> Path:
+        return user_directory() / "running" / f"{_host_prefix()}-{_digest(self.directory)}.json"
+
+
+def load_allocator_records() -> list[AllocatorRecord]:
+    """Return this host's records, newest first."""
+    found = []
+    with suppress(OSError):
+        for path in (user_directory() / "running").glob(f"{_host_prefix()}-*.json"):
+            with suppress(OSError, *_DAMAGED):
+                stats = path.stat()
+                values = json.loads(path.read_bytes())
+                processes = tuple((int(pid), int(ticks)) for pid, ticks in values["processes"])
+                record = AllocatorRecord(values["kind"], str(values["directory"]), processes)
+                if stats.st_uid == os.geteuid():
+                    found.append((stats.st_mtime_ns, record))
+    return [record for _, record in sorted(found, key=lambda each: -each[0])]
+
+
+def _host_prefix() -> str:
+    """Keep the records of machines that share a home directory apart."""
+    return _digest(os.uname().nodename)
+
+
+def _digest(*parts: str) -> str:
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+
+
+def _write_private(path: Path, content: bytes) -> None:
+    for directory in reversed(path.parents):
+        if not directory.exists():
+            directory.mkdir(mode=0o700, exist_ok=True)
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+        os.replace(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
