@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import inspect
 import re
 import shlex
 import subprocess
@@ -11,13 +12,17 @@ from typing import get_args
 
 import pytest
 
+import raftalloc
 from raftalloc.cli.registry import load_all
 from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, quantities
-from scripts.reference import DOCS, ROOT, generate, walk_commands
+from scripts.reference import DOCS, ROOT
+from scripts.reference.files import generate
+from scripts.reference.pages import walk_commands
 from tests.doc_examples import code_blocks, read
 
 README = ROOT / "README.md"
+INDEX = DOCS / "index.md"
 PAGES = [README, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 each_page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 
@@ -57,6 +62,23 @@ def test_every_configuration_option_is_in_the_reference():
         body = text.partition(f"## `[{section}]`")[2].partition("\n## ")[0]
         for field in dataclasses.fields(options):
             assert f"| `{field.name}` |" in body, section
+
+
+@pytest.mark.parametrize("name", raftalloc.__all__)
+def test_python_reference_has_every_public_name(name):
+    text = read(DOCS / "reference/python.md")
+    exported = getattr(raftalloc, name)
+    if not inspect.isclass(exported):
+        assert f"`{name}`" in text
+        return
+    section = text.partition(f"\n### {name}\n")[2].partition("\n### ")[0]
+    assert section
+    builtin_bases = [
+        base for base in exported.__mro__ if not base.__module__.startswith("raftalloc")
+    ]
+    members = set(dir(exported)).difference(*map(dir, builtin_bases))
+    words = set(re.findall(r"\w+", section))
+    assert sorted(member for member in members - words if not member.startswith("_")) == []
 
 
 def test_every_event_has_a_docstring():
@@ -113,8 +135,8 @@ def test_links_resolve(path):
     assert broken == []
 
 
-def test_readme_links_to_every_page():
-    assert set(PAGES) - {README} - {target for target, _ in local_links(README)} == set()
+def test_index_links_to_every_page():
+    assert set(PAGES) - {README, INDEX} - {target for target, _ in local_links(INDEX)} == set()
 
 
 def test_every_script_is_documented():

@@ -5,7 +5,8 @@ import re
 import tomllib
 
 from raftalloc.cli.registry import load_all
-from scripts.reference import ROOT, walk_commands
+from scripts.reference import ROOT
+from scripts.reference.pages import walk_commands
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 DOCS_PAGE = re.compile(r"docs/\S+\.md")

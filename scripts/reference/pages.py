@@ -1,20 +1,17 @@
-"""Generate docs/reference/ and the RPC table in docs/api.md. Run with `./scripts/docs`."""
+"""The reference pages of commands, configuration, events, errors, metrics and RPCs."""
 
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from collections import Counter
 from dataclasses import fields, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc import errors
 from raftalloc.api.v1 import options_pb2
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import load_all
-from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, rejections
 from raftalloc.core.model.pools import PoolSet
 from raftalloc.core.model.records import KindUse
@@ -24,18 +21,15 @@ from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
-from raftalloc.server.setup.json_schema import build_json_schema
 from raftalloc.telemetry.gauge_tables import TRUNCATED, TRUNCATED_HELP
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.telemetry.state_gauges import TABLES
+from scripts.reference import ROOT
+from scripts.reference.markdown import Row, code_list, paragraphs, table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
-Row = tuple[str, ...]
-
-ROOT: Final = Path(__file__).resolve().parent.parent
-DOCS: Final = ROOT / "docs"
 SHARED_OPTION_MIN_COMMANDS: Final = 3
 
 # These constants have no description at run time. A code missing here fails the generator.
@@ -66,33 +60,6 @@ MEMBERSHIP_MEANINGS: Final = {
     membership.CHANGE_UNDER_WAY: "Another membership change is in progress.",
     membership.REPLICA_LEADS: "The replica to replace is the leader and has not lost its data.",
 }
-
-
-def inline(text: str) -> str:
-    """Join lines, and escape markup characters outside code spans."""
-    return re.sub(
-        r"(`[^`]*`)|\*|<(?!br>)", lambda match: match[1] or f"\\{match[0]}", " ".join(text.split())
-    )
-
-
-def code_list(names: Iterable[str]) -> str:
-    """Format names as comma-separated code spans."""
-    return ", ".join(f"`{name}`" for name in names)
-
-
-def table(header: Row, rows: Iterable[Row]) -> str:
-    """Format a Markdown table, or return an empty string if there are no rows."""
-    head, *body = (
-        "| " + " | ".join(inline(cell).replace("|", "\\|") for cell in row) + " |"
-        for row in (header, *rows)
-    )
-    return "\n".join([head, "|---" * len(header) + "|", *body]) if body else ""
-
-
-def paragraphs(text: str) -> Iterator[str]:
-    """Convert plain text to Markdown. Paragraphs with indentation or columns keep their layout."""
-    for block in text.replace("\b\n", "").split("\n\n"):
-        yield f"```text\n{block}\n```" if "  " in block else inline(block)
 
 
 def parse_docstring(cls: type) -> tuple[str, dict[str, str]]:
@@ -301,10 +268,12 @@ def proto_summary(source: str, declaration: str) -> str:
     return re.split(r"(?<=\.) ", text)[0]
 
 
-def rpc_tables() -> Iterator[str]:
+def rpcs_page() -> Iterator[str]:
     """Yield a table of RPCs for each service that a replica serves."""
+    yield "# RPC reference"
     yield (
-        "[`options.proto`](../protos/raftalloc/api/v1/options.proto) defines the routes, "
+        "The [gRPC API](../api.md) page covers the conventions. "
+        "[`options.proto`](../../protos/raftalloc/api/v1/options.proto) defines the routes, "
         "permissions and audit classes."
     )
     for service in SERVICES.values():
@@ -321,43 +290,6 @@ def rpc_tables() -> Iterator[str]:
             name = f"`{service.name}.{method.name}`"
             summary = proto_summary(body, f"rpc {method.name}")
             rows.append((name, summary, *(value.partition("_")[2].lower() for value in values)))
-        yield f"### [{service.name}](../protos/{service.file.name})"
+        yield f"## [{service.name}](../../protos/{service.file.name})"
         yield proto_summary(source, f"service {service.name}")
         yield table(("RPC", "Description", "Route", "Permission", "Audit"), rows)
-
-
-def join_blocks(blocks: Iterable[str]) -> str:
-    """Join the non-empty Markdown blocks."""
-    return "\n\n".join(filter(None, blocks)) + "\n"
-
-
-def option_names() -> dict[str, list[str]]:
-    """Return the keys of each section of options, which the Helm chart checks."""
-    tables = build_json_schema()["$defs"]
-    return {name: sorted(tables[name]["properties"]) for name in sorted(SECTIONS)}
-
-
-def generate() -> dict[Path, str]:
-    """Return the expected content of every generated file."""
-    pages = {
-        "cli.md": cli_page(),
-        "configuration.md": configuration_page(),
-        "events.md": events_page(),
-        "errors.md": errors_page(),
-        "metrics.md": metrics_page(),
-    }
-    notice = "<!-- Generated by ./scripts/docs. Do not edit. -->"
-    files = {DOCS / "reference" / name: join_blocks([notice, *p]) for name, p in pages.items()}
-    begin, end = "<!-- BEGIN GENERATED: rpcs -->", "<!-- END GENERATED -->"
-    before, rest = (DOCS / "api.md").read_text("utf-8").split(begin)
-    _, after = rest.split(end + "\n", 1)
-    files[DOCS / "api.md"] = before + join_blocks([begin, *rpc_tables(), end]) + after
-    files[ROOT / "config" / "schema.json"] = json.dumps(build_json_schema(), indent=2) + "\n"
-    files[ROOT / "deploy/helm/raftalloc/options.json"] = json.dumps(option_names(), indent=2) + "\n"
-    return files
-
-
-if __name__ == "__main__":
-    for path, content in generate().items():
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(content, encoding="utf-8")

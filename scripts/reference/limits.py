@@ -1,0 +1,156 @@
+"""The table of limits, with each value taken from the constant that enforces it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api import multiplex as multiplex_api
+from raftalloc.config import document, source
+from raftalloc.core.decide import nodes
+from raftalloc.core.model import (
+    access,
+    commands,
+    costs,
+    placement_spec,
+    pools,
+    quantities,
+    quota_spec,
+    reservation_templates,
+    throttle,
+)
+from raftalloc.core.model.periods import DAY_MS
+from raftalloc.core.state import sessions, tombstones
+from raftalloc.core.state.queue import pending
+from raftalloc.core.state.quotas import budgets, delegations, tree
+from raftalloc.core.state.reservations import table as reservations
+from raftalloc.integrations.proxy import gateway
+from raftalloc.raft import membership
+from raftalloc.server import validation
+from raftalloc.server.convert import access as access_requests
+from raftalloc.server.convert import node_columns, placement, request_cache, requests
+from raftalloc.server.convert import pools as pool_requests
+from raftalloc.server.convert import whatif as whatif_requests
+from raftalloc.server.transport import dispatch, grpc_server, multiplex
+from raftalloc.service.reads import past_states, whatif
+from raftalloc.service.watch import subscriptions
+from raftalloc.values import settings
+from scripts.reference.markdown import table
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+KIB: Final = 1 << 10
+MIB: Final = 1 << 20
+
+LIMITS: Final[dict[str, dict[str, float]]] = {
+    "Request": {
+        "Bytes of a name or ID": quantities.NAME_BYTES_MAX,
+        "Resource kinds": quantities.KINDS_PER_REQUEST_MAX,
+        "Canonical units of one kind": quantities.AMOUNT_MAX,
+        "Members (`count`)": commands.COUNT_MAX,
+        "Duration, in days": quantities.DURATION_MS_MAX // DAY_MS,
+        "Shortest lease, in milliseconds": requests.LEASE_TTL_MS_MIN,
+        "Constraints": requests.CONSTRAINTS_MAX,
+        "Values per constraint": requests.CONSTRAINT_VALUES_MAX,
+        "GPU models": requests.MODELS_MAX,
+        "Providers": placement.PROVIDERS_MAX,
+        "Alternatives": placement.ALTERNATIVES_MAX,
+        "Roles of a gang": placement_spec.ROLES_MAX,
+        "Labels": placement.LABELS_MAX,
+        "Tolerations": placement.TOLERATIONS_MAX,
+        "Spread rules": placement.SPREAD_MAX,
+        "Affinity rules": placement.AFFINITY_MAX,
+    },
+    "Node": {
+        "GPUs": quantities.DEVICES_PER_NODE_MAX,
+        "Attributes": quantities.ATTRIBUTES_MAX,
+        "Taints": quantities.TAINTS_MAX,
+    },
+    "Cluster": {
+        "Replicas": membership.VOTERS_MAX,
+        "Nodes and providers": nodes.ROWS_MAX,
+        "Resource kinds, with subtypes and custom kinds": quantities.KINDS_MAX,
+        "Pending requests": pending.PENDING_MAX,
+        "Sessions": sessions.SESSIONS_MAX,
+        "Idempotency keys per principal, with expired ones": sessions.KEYS_MAX,
+        "Ended allocations whose end reason a late renewal reports": tombstones.TOMBSTONES_MAX,
+    },
+    "Quotas": {
+        "Quotas, with implicit ones": tree.QUOTAS_MAX,
+        "Levels": tree.QUOTA_DEPTH_MAX,
+        "Budgets per quota": quota_spec.BUDGETS_MAX,
+        "Warnings per budget": quota_spec.WARNINGS_MAX,
+        "Workflows with their own budget": budgets.WORKFLOWS_MAX,
+        "Budget delegations": delegations.DELEGATIONS_MAX,
+        "Rate limits": throttle.LIMITS_MAX,
+        "Resource prices": costs.PRICES_MAX,
+        "Token prices": costs.TOKEN_PRICES_MAX,
+    },
+    "Reservations": {
+        "Active, counting each node and occurrence": reservations.RESERVATIONS_MAX,
+        "Recurring and conditional": reservation_templates.TEMPLATES_MAX,
+    },
+    "Pools": {
+        "Pools": pools.POOLS_MAX,
+        "Nodes per elastic pool": settings.POOL_NODES_MAX,
+        "Nodes per move": pool_requests.MOVED_MAX,
+        "Quotas in `dedicated_to` or `shared_with`": requests.QUOTA_NAMES_MAX,
+    },
+    "Access": {
+        "Principals": access.PRINCIPALS_MAX,
+        "Bindings per principal": access.BINDINGS_PER_PRINCIPAL_MAX,
+        "Custom roles": access.ROLES_MAX,
+        "Unexpired tokens": access.TOKENS_MAX,
+        "Lifetime of a token, in days": access_requests.TTL_MS_MAX // DAY_MS,
+        "Revoked certificates": access.REVOCATIONS_MAX,
+    },
+    "gRPC": {
+        "Metadata, in KiB": multiplex.METADATA_BYTES_MAX // KIB,
+        "Open calls per connection, or twice `limits.concurrent_calls`": grpc_server.STREAMS_MAX,
+        "Shortest keepalive interval, in milliseconds": grpc_server.PING_INTERVAL_MS_MIN,
+        "Requests per batch, rows per `Apply` and IDs per `Get`": request_cache.BATCH_MAX,
+        "Messages in flight per `AllocateStream`": dispatch.STREAM_CALLS_MAX,
+        "Rows in flight per `AllocateStream`": dispatch.STREAM_ROWS_MAX,
+        "Page size": validation.PAGE_MAX,
+        "Page size in columns": node_columns.PAGE_MAX,
+        "Nodes per heartbeat": requests.HEARTBEATS_MAX,
+        "Measurements per heartbeat": requests.SHARES_MAX,
+        "Allocations per `Follow`": multiplex_api.FOLLOWED_IDS_MAX,
+        "Filters per `WatchMany`": subscriptions.FILTERS_MAX,
+    },
+    "Past states": {
+        "Query workers per replica": past_states.WORKERS_MAX,
+        "Waiting queries per replica": past_states.WAITING_MAX,
+        "Seconds per query": past_states.QUERY_SECONDS_MAX,
+    },
+    "What-if": {
+        "Steps": whatif_requests.STEPS_MAX,
+        "Log entries": whatif.ENTRIES_MAX,
+        "Events": whatif.EVENTS_MAX,
+    },
+    "Proxy": {
+        "Request body, in MiB": gateway.BODY_BYTES_MAX // MIB,
+        "Open calls": gateway.CALLS_MAX,
+        "Calls that wait for a permit": gateway.WAITING_MAX,
+    },
+    "Configuration": {
+        "File size, in MiB": document.FILE_BYTES_MAX // MIB,
+        "Files, with included ones": source.FILES_MAX,
+    },
+}
+
+
+def limits_page() -> Iterator[str]:
+    """Yield the reference of fixed limits."""
+    yield "# Limits"
+    yield (
+        "These limits are fixed. The [`[limits]` section](configuration.md#limits) of the "
+        "configuration sets the others, such as the size of a message. `raftalloc status` warns "
+        "when a table of the cluster is nearly full."
+    )
+    rows = (
+        (area, item, f"{value:,.0f}")
+        for area, items in LIMITS.items()
+        for item, value in items.items()
+    )
+    yield table(("Area", "Item", "Limit"), rows)
