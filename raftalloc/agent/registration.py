@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.agent.machine import discover
 from raftalloc.api.node_values import to_layer, to_merge_command
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model import node_layers, rejections
@@ -38,6 +39,14 @@ def build_report(
         attributes=attributes,
         merge=fleet_pb2.NodeMerge(source=source, discovered=discovered),
     )
+
+
+async def register_this_machine(client: Client) -> str:
+    """Register this machine as a node that sends no heartbeats, and return its ID."""
+    request = build_report(discover(), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
+    request.static = True
+    await merge_node(client, request)
+    return request.node_id
 
 
 async def merge_node(

@@ -23,6 +23,7 @@ from raftalloc.cli.discovery import Source, find_endpoints
 from raftalloc.cli.option_groups import (
     command_parameters,
     group_arguments,
+    long_flag,
     option_for_field,
     with_flat_signature,
 )
@@ -192,7 +193,7 @@ def _with_connection(
         cluster_config: Path | None,
         timeout: float,
         as_json: bool,
-        output_format: str,
+        output_format: str = "table",
         stale: bool = False,
         **values: object,
     ) -> None:
@@ -205,11 +206,12 @@ def _with_connection(
             if stale:
                 output.print_line("stale read: recent changes may be missing", error=True)
 
+    has_own_output = any(long_flag(each) == "--output" for each in parameters)
     common: list[tuple[str, object, object]] = [
         ("endpoint", Endpoint, None),
         ("cluster_config", ClusterConfig, None),
         ("timeout", Timeout, default_timeout),
-        *_OUTPUT_OPTIONS,
+        *(_OUTPUT_OPTIONS[:1] if has_own_output else _OUTPUT_OPTIONS),
         *extra_options,
     ]
     return with_flat_signature(run, command, parameters, common)

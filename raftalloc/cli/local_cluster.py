@@ -4,6 +4,7 @@ A cluster's directory contains:
 
     group.toml    generated configuration, unless the user supplied one
     run.json      configuration path and the process of each replica
+    config-path   path of the user's configuration, for a later plain `up`
     logs/n1.log   output of each replica
     data/n1/      replica data, with a generated configuration
     certs/        certificates, with a generated configuration
@@ -53,6 +54,7 @@ STOP_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
 _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
+_CONFIG_PATH: Final = "config-path"
 _STATUS_METHOD: Final = "/raftalloc.api.v1.Admin/Status"
 
 _RESET_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -131,6 +133,22 @@ class LocalCluster:
             ) from error
         return cls(directory, load_connection(config), processes)
 
+    @classmethod
+    def find_stopped(cls, directory: Path) -> Self | None:
+        """Return the cluster that `directory` holds, ready to be started, or None."""
+        path = directory / "group.toml"
+        if path.exists():
+            return cls.from_config(directory, path)
+        if not (directory / _CONFIG_PATH).exists():
+            return None
+        path = Path(os.fsdecode((directory / _CONFIG_PATH).read_bytes()))
+        if not path.exists():
+            raise ConfigError(
+                f"{directory} holds the cluster of {path}, which is missing; "
+                "name its new path with --config, or start another with --directory"
+            )
+        return cls.from_config(directory, path)
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -208,7 +226,9 @@ class LocalCluster:
         return to_start
 
     def record_for_user(self) -> None:
-        """Let the user's commands find the started cluster from any directory."""
+        """Let the user's commands find the started cluster from any directory, and restart it."""
+        if not self.is_generated:
+            (self.directory / _CONFIG_PATH).write_bytes(bytes(Path(self.config.path).resolve()))
         processes = tuple((each.pid, each.started_ticks) for each in self._processes.values())
         AllocatorRecord("cluster", str(self.directory.resolve()), processes).save()
 
@@ -347,13 +367,14 @@ class LocalCluster:
             )
 
     @property
+    def is_generated(self) -> bool:
+        """Whether the configuration was written by `create`, and not by the user."""
+        return Path(self.config.path).resolve() == (self.directory / "group.toml").resolve()
+
+    @property
     def is_fresh(self) -> bool:
         """Whether the configuration is generated and has never run, so its ports can change."""
-        generated = self.directory / "group.toml"
-        return (
-            Path(self.config.path).resolve() == generated.resolve()
-            and not (self.directory / "data").exists()
-        )
+        return self.is_generated and not (self.directory / "data").exists()
 
     def _check_ports(self, replica_ids: Iterable[str]) -> None:
         remedy = "pick free ports with --any-ports" if self.is_fresh else "choose another port"

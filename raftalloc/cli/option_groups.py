@@ -85,13 +85,13 @@ def option_for_field(field: str, command: Callable[..., None]) -> str:
     word, _, rest = parts.partition(".")
     parameters = inspect.signature(command).parameters
     for name in (word, *(word.removesuffix(end) for end in ("_ms", "_id", "s"))):
-        option = _long_flag(parameters.get(name))
+        option = long_flag(parameters.get(name))
         if option:
             return f"{option} {rest}".rstrip()
     return _ARGUMENT_NAMES.get(field, field)
 
 
-def _long_flag(parameter: inspect.Parameter | None) -> str:
+def long_flag(parameter: inspect.Parameter | None) -> str:
     """Return a parameter's long flag, or an empty string for a positional argument."""
     metadata = getattr(parameter.annotation, "__metadata__", ()) if parameter else ()
     for option in metadata:

@@ -50,6 +50,19 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         ),
         "down": CommandSpec("cluster.up", "down", "Stop the local cluster, keeping its data."),
     },
+    "Share a cluster": {
+        "invite": CommandSpec(
+            "join.invite",
+            "invite",
+            "Write a file with which a user or machine can join the cluster.",
+        ),
+        "connect": CommandSpec(
+            "join.connect", "connect", "Join a cluster with an invitation, and save the connection."
+        ),
+        "disconnect": CommandSpec(
+            "join.connect", "disconnect", "Delete your saved connection and its key."
+        ),
+    },
     "Use resources": {
         "run": CommandSpec(
             "requests.run", "run", "Run a command while holding resources on this machine."

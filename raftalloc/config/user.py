@@ -85,6 +85,15 @@ def save_connection(connection: SavedConnection, pem: Pem) -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
+def check_writable() -> None:
+    """Raise ConfigError if a connection could not be saved."""
+    nearest = next(each for each in connection_path().parents if os.path.exists(each))
+    if not (nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)):
+        raise ConfigError(
+            f"{user_directory()}: cannot be written; set HOME or XDG_CONFIG_HOME to your own directory"
+        )
+
+
 def forget_connection() -> bool:
     """Delete the saved connection and its credentials. Return whether there was one."""
     existed = os.path.exists(connection_path())

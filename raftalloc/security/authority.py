@@ -5,6 +5,7 @@
     n1.pem, n1-key.pem                      a replica
     client.pem, client-key.pem              the local CLI client
     client-alice.pem, client-alice-key.pem  other clients, by principal
+    invited-bob-1f0c9a2e.pem                an invitation's certificate, kept for revoking it
 
 The CA key is needed only for issuing and is best stored elsewhere. Files are overwritten only on
 request, and each is replaced atomically. Keys have mode 0600.
@@ -30,6 +31,7 @@ from raftalloc.security.certificates import (
     select_issuer,
 )
 from raftalloc.security.expiry import RENEW_SECONDS
+from raftalloc.security.files import Pem
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from raftalloc.security.requirements import check_issuer
 
@@ -124,6 +126,19 @@ class CertificateAuthority:
         """Issue a client certificate as `<file>.pem`, by default `client-<principal>.pem`."""
         identity = Identity(self._cluster_id, CLIENT, principal)
         return self._issue(file or f"client-{principal}", identity, (), (), days=days, force=force)
+
+    def sign_client(self, principal: str, *, days: int) -> tuple[Pem, CertificateInfo]:
+        """Return a client's credentials and the details of its certificate. Nothing is stored."""
+        identity = Identity(self._cluster_id, CLIENT, principal)
+        pair = create_leaf(
+            self._load_issuer(), identity, addresses=(), now_s=self._now_s, days=days
+        )
+        info = parse_certificates(pair.certificate, principal)[0]
+        return Pem(_read(self.ca_path), pair.certificate, pair.key), info
+
+    def keep_copy(self, file: str, certificate: bytes) -> None:
+        """Store a certificate without its key, as `<file>.pem`."""
+        self._write_atomically(f"{file}.pem", certificate, 0o644)
 
     def issue_server(self, file: str, hosts: Sequence[str], *, force: bool = False) -> IssueResult:
         """Issue an HTTPS certificate for IP addresses and DNS names as `<file>.pem`."""

@@ -92,6 +92,17 @@ def _read(path: str) -> bytes:
 
 
 def _read_error(path: str, error: OSError) -> ConfigError:
+    is_client = Path(path).name.startswith("client")
+    if isinstance(error, PermissionError) and is_client:
+        return ConfigError(
+            f"{path}: cannot be read: {error.strerror}; check its permissions or, if it is another "
+            "user's, ask that user for `raftalloc invite` and run `raftalloc connect`"
+        )
+    if isinstance(error, FileNotFoundError) and is_client and (name := _find_named_client(path)):
+        return ConfigError(
+            f"{path}: no such file; to use {name}.pem, rename it to client.pem and "
+            f"{name}-key.pem to client-key.pem"
+        )
     if isinstance(error, FileNotFoundError):
         return ConfigError(
             f"{path}: no such file; create certificates with `raftalloc certs init` and "
@@ -99,3 +110,12 @@ def _read_error(path: str, error: OSError) -> ConfigError:
             'or set [tls] mode = "off" (loopback only)'
         )
     return ConfigError(f"{path}: cannot be read: {error.strerror or error}; check its permissions")
+
+
+def _find_named_client(path: str) -> str:
+    """Return the base name of a client whose files were copied beside `path` as issued, or ""."""
+    directory = Path(path).parent
+    if os.path.exists(directory / "client.pem") or os.path.exists(directory / "ca-key.pem"):
+        return ""
+    keys = sorted(directory.glob("client-?*-key.pem"))
+    return keys[0].name.removesuffix("-key.pem") if keys else ""

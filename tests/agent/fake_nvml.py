@@ -21,7 +21,15 @@ class Card:
 @pytest.fixture
 def cards(monkeypatch):
     """The driver's GPUs. None stands for a GPU that this process may not open."""
-    cards, handles = [Card("GPU-aa"), Card("GPU-ab"), Card("GPU-c")], []
+    cards = [Card("GPU-aa"), Card("GPU-ab"), Card("GPU-c")]
+    install(cards, monkeypatch.setattr)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    return cards
+
+
+def install(cards, patch):
+    """Make the binding see `cards`. `patch` works like `setattr`."""
+    handles = []
 
     def open_handle(card, out):
         if card is None:
@@ -62,9 +70,5 @@ def cards(monkeypatch):
                 return pynvml.NVML_ERROR_NOT_SUPPORTED
         return pynvml.NVML_SUCCESS
 
-    monkeypatch.setattr(pynvml, "_LoadNvmlLibrary", lambda: None)
-    monkeypatch.setattr(
-        pynvml, "_nvmlGetFunctionPointer", lambda name: lambda *args: call(name, *args)
-    )
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    return cards
+    patch(pynvml, "_LoadNvmlLibrary", lambda: None)
+    patch(pynvml, "_nvmlGetFunctionPointer", lambda name: lambda *args: call(name, *args))

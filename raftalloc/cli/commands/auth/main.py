@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -13,18 +12,17 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.arguments import Priority
 from raftalloc.cli.commands.auth import roles, tokens
-from raftalloc.cli.commands.auth.calls import Principal, change, fetch
+from raftalloc.cli.commands.auth.calls import Principal, change, fetch, warn_about_unknown_scope
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.suggestions import closest_quota_names
 from raftalloc.client.model.newer_settings import require_known_settings
+from raftalloc.config.invitation import is_invitation, read_invitation
 from raftalloc.core.model.access import describe_scope
-from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.errors import InvalidRequest
 from raftalloc.values.settings import PRINCIPAL_LIMIT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="Manage roles, bindings, tokens and revocation.")
 app.add_typer(roles.app, name="role")
@@ -76,24 +74,7 @@ def bind(
     request = pb.BindRequest(binding=binding)
     text = f"{principal} has the role {role} for {describe_scope(binding.quota, binding.pool)}"
     change(connection, lambda client: client.access.bind(request), text)
-    for warning, hint in connection.call(lambda client: _check_scope(client, quota, pool)):
-        output.print_line(f"warning: {warning}", note=hint, error=True)
-
-
-async def _check_scope(client: Client, quota: str, pool: str) -> list[tuple[str, str]]:
-    """Return (warning, hint) for each part of a scope that may be a typo."""
-    warnings = []
-    with suppress(Forbidden):  # A custom role may manage access without seeing quotas.
-        listed = await client.quotas.list_quotas()
-        if quota and quota not in (each.agent_type for each in listed.quotas):
-            closest = (await closest_quota_names(client, [quota])).get(quota)
-            hint = f'did you mean "{closest}"?' if closest else ""
-            warnings.append((f"quota {quota} does not exist yet", hint))
-        if pool and pool not in (
-            each.spec.name for each in (await client.pools.list_pools()).pools
-        ):
-            warnings.append((f"pool {pool} does not exist yet", ""))
-    return warnings
+    warn_about_unknown_scope(connection, quota, pool)
 
 
 @app.command("unbind")
@@ -222,7 +203,8 @@ def revoke(
     certificate: Annotated[
         str,
         typer.Argument(
-            metavar="CERTIFICATE", help="A PEM file, or a serial number from `certs show`."
+            metavar="CERTIFICATE",
+            help="A PEM file, an invitation, or a serial number from `certs show`.",
         ),
     ],
     reason: Annotated[str, typer.Option(help="Explanation for the audit trail.")] = "",
@@ -238,11 +220,14 @@ def _read_serial(path: Path) -> str:
     from raftalloc.security.serials import read_serial_and_expiry
 
     with path.open("rb") as file:
-        try:
-            return read_serial_and_expiry(file.read(CERTIFICATE_BYTES_MAX))[0]
-        except ValueError as error:
-            remedy = "name the client's certificate, such as certs/client-alice.pem"
-            raise InvalidRequest(str(path), "is not a PEM certificate", remedy) from error
+        content = file.read(CERTIFICATE_BYTES_MAX)
+    if is_invitation(content):
+        content = read_invitation(path).pem.certificate
+    try:
+        return read_serial_and_expiry(content)[0]
+    except ValueError as error:
+        remedy = "name the client's certificate, such as certs/client-alice.pem"
+        raise InvalidRequest(str(path), "is not a PEM certificate", remedy) from error
 
 
 @app.command("limit")

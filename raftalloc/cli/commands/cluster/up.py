@@ -11,10 +11,8 @@ import typer
 from rich.live import Live
 
 from raftalloc.agent.allocators import running_clusters
-from raftalloc.agent.machine import discover
-from raftalloc.agent.registration import build_report, merge_node
-from raftalloc.api.v1 import fleet_pb2
-from raftalloc.cli import output
+from raftalloc.agent.registration import register_this_machine
+from raftalloc.cli import listen_host, output
 from raftalloc.cli.commands.cluster.status import replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
@@ -23,7 +21,8 @@ from raftalloc.client.client import Client
 from raftalloc.config import load_config
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.document import Document
-from raftalloc.errors import RaftallocError
+from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -48,8 +47,11 @@ Directory = Annotated[
 def up(
     as_json: bool,
     replicas: Annotated[
-        int, typer.Option("--replicas", "-n", help="Number of replicas: 1, 3 or 5.")
-    ] = DEFAULT_REPLICAS,
+        int | None,
+        typer.Option(
+            "--replicas", "-n", help="Number of replicas: 1, 3 or 5. Default: 3 for a new cluster."
+        ),
+    ] = None,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -75,13 +77,26 @@ def up(
             "--register", help="Also register this machine as a node, without heartbeats."
         ),
     ] = False,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST",
+            help="Accept clients from other machines, over mutual TLS. HOST is this machine's IP "
+            "address, or its DNS name to listen on every interface. Later starts keep it.",
+        ),
+    ] = None,
 ) -> None:
     """Start a cluster on this machine.
 
-    Shows its status until Ctrl-C stops it. With --detach, starts only the
-    replicas that are not already running, so it is safe to repeat.
+    Restarts the cluster that the directory holds, if any, and shows its status
+    until Ctrl-C stops it. With --detach, starts only the replicas that are not
+    already running, so it is safe to repeat.
     """
+    if listen is not None:
+        listen_host.check_host(listen)
     cluster = _find_or_create_cluster(directory, config, replicas, any_ports=any_ports)
+    if listen is not None:
+        cluster = _listen_on(cluster, listen)
     running = cluster.running()
     if running and not detach:
         raise GroupError(
@@ -114,7 +129,7 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
 
 
 def _find_or_create_cluster(
-    directory: Path, config: Path | None, replicas: int, *, any_ports: bool
+    directory: Path, config: Path | None, replicas: int | None, *, any_ports: bool
 ) -> LocalCluster:
     """Return the running cluster, else the one in `config`, else the directory's or a new one."""
     if config is not None and not load_config(config, embedded=True).replicas:
@@ -129,17 +144,41 @@ def _find_or_create_cluster(
         return existing
     if config is not None:
         return LocalCluster.from_config(directory, config)
-    if not (directory / "group.toml").exists():
-        return LocalCluster.create(directory, replicas=replicas, any_ports=any_ports)
-    cluster = LocalCluster.from_config(directory, directory / "group.toml")
+    cluster = LocalCluster.find_stopped(directory)
+    if cluster is None:
+        return LocalCluster.create(directory, replicas=_size(replicas), any_ports=any_ports)
+    size = len(cluster.replica_ids)
     if any_ports and cluster.is_fresh:
-        return LocalCluster.create(directory, replicas=replicas, any_ports=True)
-    if len(cluster.replica_ids) != replicas:
+        return LocalCluster.create(directory, replicas=_size(replicas, size), any_ports=True)
+    if replicas not in (None, size):
         raise GroupError(
-            f"{directory} holds a cluster of size {len(cluster.replica_ids)}, not {replicas};"
-            " use another --directory"
+            f"{directory} holds a cluster of size {size}, not {replicas};"
+            " omit --replicas to restart it, or start another with --directory"
         )
     return cluster
+
+
+def _size(replicas: int | None, default: int = DEFAULT_REPLICAS) -> int:
+    return default if replicas is None else replicas
+
+
+def _listen_on(cluster: LocalCluster, host: str) -> LocalCluster:
+    """Return the cluster with `host` in its gRPC addresses. Raft and HTTP stay on loopback."""
+    config = cluster.config
+    if all(replica.grpc.host == host for replica in config.replicas):
+        return cluster
+    if not cluster.is_generated:
+        problem = f"cannot change the replicas in {config.path}"
+        raise InvalidRequest("listen", problem, "set their grpc addresses in that file")
+    if config.tls.mode == "off" and not is_loopback(host):
+        raise InvalidRequest("listen", "needs TLS", 'remove the setting tls.mode = "off"')
+    if cluster.running():
+        raise GroupError(
+            f"{cluster.directory} is running on {config.replicas[0].grpc.host}; "
+            "run `raftalloc down`, which keeps its data, and repeat this command"
+        )
+    listen_host.set_host(Path(config.path), host)
+    return LocalCluster.from_config(cluster.directory, Path(config.path))
 
 
 def _has_data(cluster: LocalCluster) -> bool:
@@ -157,12 +196,14 @@ def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
 
 
 def _generate_with_settings(
-    directory: Path, settings: Path, replicas: int, *, any_ports: bool
+    directory: Path, settings: Path, replicas: int | None, *, any_ports: bool
 ) -> None:
     """Generate a configuration that includes a file without replicas, unless one already does."""
     path = directory / "group.toml"
     if not path.exists() or LocalCluster.from_config(directory, path).is_fresh:
-        LocalCluster.create(directory, replicas=replicas, any_ports=any_ports, include=settings)
+        LocalCluster.create(
+            directory, replicas=_size(replicas), any_ports=any_ports, include=settings
+        )
     elif Document.read(path).values.get("include") != str(settings):
         raise GroupError(
             f"{directory} already holds a cluster; start it without --config, then run"
@@ -217,11 +258,9 @@ async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) ->
     await cluster.wait_responsive()
     leader = await cluster.wait_leader()
     if register:
-        request = build_report(discover(), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
-        request.static = True
         async with Client(cluster.endpoints, tls=cluster.tls, token="") as client:
-            await merge_node(client, request)
-        output.print_line("", note=f"registered this machine as node {request.node_id}", error=True)
+            node_id = await register_this_machine(client)
+        output.print_line("", note=f"registered this machine as node {node_id}", error=True)
     if is_new and "reservations" in cluster.config.setup:
         await _book_reservations(cluster)
     return leader

@@ -14,8 +14,10 @@ from typing import Any
 
 import pytest
 
+from raftalloc.cli.listen_host import set_host
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
+from raftalloc.config import load_config
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
 
@@ -118,6 +120,50 @@ def test_any_ports_avoids_a_port_in_use(tmp_path, monkeypatch, raftalloc):
         result = raftalloc("up", "--replicas", "1", "--detach", "--any-ports")
         assert result.exit_code == Exit.OK, result.stderr
         assert raftalloc("down").exit_code == Exit.OK
+
+
+@pytest.mark.slow
+def test_plain_up_restarts_the_cluster_of_a_users_configuration(tmp_path, monkeypatch, raftalloc):
+    monkeypatch.chdir(tmp_path)
+    own = LocalCluster.create(tmp_path / "own", replicas=1, any_ports=True)
+    try:
+        assert raftalloc("up", "--config", own.config.path, "--detach").exit_code == Exit.OK
+        raftalloc("down")
+        assert "grpc addresses" in raftalloc("up", "--listen", "localhost").stderr
+        restarted = raftalloc("up", "--detach", "--json")
+    finally:
+        raftalloc("down")
+    assert json.loads(restarted.stdout)["endpoints"] == own.endpoints
+
+
+def test_listen_does_not_move_a_running_cluster(one_replica, raftalloc):
+    before = Path(one_replica["config"]).read_text()
+    result = raftalloc("up", "--detach", "--listen", "localhost")
+    assert result.exit_code == Exit.LOCAL
+    assert "raftalloc down" in result.stderr
+    assert Path(one_replica["config"]).read_text() == before
+
+
+@pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "localhost:7001", 'a"b', "192.0.2.77"])
+def test_listen_rejects_a_host_that_does_not_lead_here(tmp_path, monkeypatch, raftalloc, host):
+    monkeypatch.chdir(tmp_path)
+    result = raftalloc("up", "--listen", host)
+    assert result.exit_code == Exit.USAGE
+    assert "--listen" in result.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_listen_moves_only_the_grpc_addresses_and_can_be_undone(tmp_path):
+    path = Path(LocalCluster.create(tmp_path).config.path)
+    path.write_text("# An edit.\n" + path.read_text())
+    before = path.read_text()
+    set_host(path, "gpu1.example.org")
+    replica = load_config(path).replica("n2")
+    assert str(replica.grpc) == "gpu1.example.org:7002"
+    listening = list(map(str, replica.listen_addresses().values()))
+    assert listening == ["0.0.0.0:7002", "127.0.0.1:7102", "127.0.0.1:7202"]
+    set_host(path, "127.0.0.1")
+    assert path.read_text() == before
 
 
 def test_down_without_a_cluster_succeeds(tmp_path, monkeypatch, raftalloc):

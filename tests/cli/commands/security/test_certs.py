@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
+from raftalloc.errors import ConfigError
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.expiry import DAY_SECONDS
 from raftalloc.security.files import TlsFiles
@@ -242,3 +243,10 @@ def test_running_clusters_certificates_are_protected_from_another_config(
         assert "holds the certificates of running cluster local" in message
     assert (workdir / "local" / "certs" / "client.pem").read_bytes() == before
     certs("init", "--config", "cluster.toml", "--directory", "elsewhere")
+
+
+def test_client_files_copied_as_issued_get_the_names_to_use(tmp_path: Path):
+    for name in ("ca.pem", "client-m2.pem", "client-m2-key.pem"):
+        (tmp_path / name).write_text("-----BEGIN ")
+    with pytest.raises(ConfigError, match=r"to use client-m2\.pem, rename it to client\.pem"):
+        TlsFiles.of_client(tmp_path).read()

@@ -1,0 +1,1 @@
+"""The commands that let another user or machine join a cluster."""
