@@ -26,7 +26,7 @@ from raftalloc.values.text import quote
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-_NEXT_PAIR: Final = re.compile(r"[,\s](?=[A-Za-z][\w./-]*=)")
+_NEXT_PAIR: Final = re.compile(r"[,\s](?=[A-Za-z][\w./:-]*=)")
 _RESOURCES_HINT: Final = "use kind=amount, e.g. cpu=4 memory=8 api_quota=1000"
 
 

@@ -22,11 +22,13 @@ from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.preemption.over_budget import uses_exhausted
 from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.quota.model_usage import charged_parts, undrawn_models
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.quotas.tenancy import in_tenant
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 from raftalloc.core.throttle.invariants import check_throttle
 
@@ -164,6 +166,11 @@ def _charged_rows(state: State) -> Iterator[int]:
     yield from work.counted(state.charged_rows(state.allocations.live_rows()).tolist())
 
 
+def _undrawn(state: State, reservation: Reservation) -> dict[int, int]:
+    remaining = state.kinds.columns(tuple(reservation.remaining.items()))
+    return remaining | undrawn_models(state, reservation)
+
+
 def _check_quotas(state: State) -> Iterator[str]:
     """Check that each quota's usage equals the total over its subtree."""
     quotas = state.quotas
@@ -172,14 +179,13 @@ def _check_quotas(state: State) -> Iterator[str]:
     for row in _charged_rows(state):
         for ancestor in quotas.chain(state.allocations.get(row, "quota")):
             counts[ancestor] = counts.get(ancestor, 0) + 1
-            for kind, amount, _ in state.allocations.parts(row):
+            for kind, amount in charged_parts(state, row):
                 used[ancestor, kind] = used.get((ancestor, kind), 0) + amount
     held: Sums = {}
     for reservation in state.reservations.by_id.values():
         for ancestor in quotas.chain(quotas.row(reservation.event.agent_type)):
-            for name, amount in reservation.remaining.items():
-                key = ancestor, state.kinds.column(name)
-                held[key] = held.get(key, 0) + amount
+            for kind, amount in _undrawn(state, reservation).items():
+                held[ancestor, kind] = held.get((ancestor, kind), 0) + amount
     if quotas.implicit_count != sum(quotas.implicit):
         yield f"{quotas.implicit_count} implicit quotas are counted, but {sum(quotas.implicit)} exist"
     for row in work.counted(quotas.rows_in_order(), _ROW_COST):
@@ -238,13 +244,13 @@ def _check_agent_usage(state: State) -> Iterator[str]:
     for row in _charged_rows(state):
         agent = text(get(row, "agent"))
         quota = (get(row, "quota"), text(get(row, "agent_type")))
-        counted = (-1, 1), *((kind, amount) for kind, amount, _ in state.allocations.parts(row))
+        counted = (-1, 1), *charged_parts(state, row)
         for kind, amount in counted:
             sums[agent, quota, kind] = sums.get((agent, quota, kind), 0) + amount
     for reservation in state.reservations.by_id.values():
         quota = state.quotas.row(reservation.event.agent_type), reservation.event.agent_type
-        for name, amount in reservation.remaining.items() if reservation.open else ():
-            key = reservation.event.agent_id, quota, state.kinds.column(name)
+        for kind, amount in _undrawn(state, reservation).items():
+            key = reservation.event.agent_id, quota, kind
             sums[key] = sums.get(key, 0) + amount
     actual = {
         (agent, row, kind): amount

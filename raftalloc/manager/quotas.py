@@ -101,7 +101,7 @@ class QuotaMixin(ManagerBase):
                 before.parent,
             )
         self._connect().refresh_limiters("")
-        await self._warn_about_subtypes(node)
+        await self._warn_about_kinds(node)
         return QuotaUsage(response.quota)
 
     async def update_quota(
@@ -131,11 +131,11 @@ class QuotaMixin(ManagerBase):
         await self._connect().flush_limiters()
         response = await quotas.merge_quota(self.client.quotas, name, changes)
         self._connect().refresh_limiters("")
-        await self._warn_about_subtypes(node_from_usage(response.quota, name))
+        await self._warn_about_kinds(node_from_usage(response.quota, name))
         return QuotaUsage(response.quota)
 
-    async def _warn_about_subtypes(self, node: quotas_pb2.QuotaNode) -> None:
-        for warning in await quotas.check_subtypes(self.client.usage, [node]):
+    async def _warn_about_kinds(self, node: quotas_pb2.QuotaNode) -> None:
+        for warning in await quotas.check_kinds(self.client.usage, [node]):
             _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:

@@ -14,10 +14,12 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.custom_kinds import is_kind
+from raftalloc.core.model.gpu_models import MODEL_PREFIX, is_model_kind
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
     DURATION_MS_MAX,
+    KINDS_MAX,
     NAME_BYTES_MAX,
     Vector,
     display_unit,
@@ -132,14 +134,21 @@ def page_size(value: int, maximum: int = PAGE_MAX) -> int:
     return int_in_range("page_size", value, 0, maximum) or PAGE_DEFAULT
 
 
-def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> Vector:
+def quota_amounts(field: str, amounts: Mapping[str, int]) -> Vector:
+    """Validate a quota's amounts, which may be 0 and may name GPU models."""
+    return vector(field, amounts, KINDS_MAX, 0, models=True)
+
+
+def vector(
+    field: str, amounts: Mapping[str, int], kinds_max: int, low: int, *, models: bool = False
+) -> Vector:
     """Validate amounts in [low, AMOUNT_MAX] canonical units and return them sorted by kind."""
     if len(amounts) > kinds_max:
         raise InvalidRequest(
             field, f"has too many resource kinds ({len(amounts)})", f"use at most {kinds_max}"
         )
     for kind, amount in amounts.items():
-        if not is_valid_kind(kind):
+        if not (is_valid_kind(kind) or (models and is_model_kind(kind))):
             raise InvalidRequest(f"{field}.{sanitize_key(kind)}", *_describe_bad_kind(kind))
         if not low <= amount <= AMOUNT_MAX:
             raise InvalidRequest(f"{field}.{kind}", *_describe_bad_amount(kind, amount, low))
@@ -174,6 +183,13 @@ def _is_kind_cached(kind: str) -> bool:
 
 def _describe_bad_kind(kind: str) -> tuple[str, str]:
     base, dot, _ = kind.partition(".")
+    if is_model_kind(kind):
+        return (
+            f"{kind} is a GPU model, which only a quota's limits, nominal amounts and prices can name",
+            "use gpu; a request lists its models in gpu_models, and a node its cards in devices",
+        )
+    if kind.startswith(MODEL_PREFIX):
+        return f"{quote(kind)} is not a valid GPU model", "use lower case, as in gpu:a100-sxm4"
     if dot and base == "gpu":
         return "gpu has no subtypes", "request gpu and list the models in gpu_models"
     if dot and base in BASE_KINDS:

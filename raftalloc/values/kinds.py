@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from raftalloc.core.model.custom_kinds import OTHER_NAMES, is_custom_kind
+from raftalloc.core.model.gpu_models import MODEL_PREFIX, is_model_kind, to_model_kind
 from raftalloc.core.model.periods import COST, TOKENS, is_billed_kind
 from raftalloc.core.model.quantities import BASE_KINDS, is_valid_kind
 from raftalloc.errors import InvalidRequest
@@ -14,11 +15,14 @@ from raftalloc.values.text import show
 
 
 def find_kind(name: object) -> str | None:
-    """Return the canonical spelling of a built-in kind, or None if `name` is not one."""
+    """Return the canonical spelling of a built-in kind or of `gpu:MODEL`, or None if `name` is not one."""
     if not isinstance(name, str):
         return None
     if is_valid_kind(name):
         return name
+    if name.strip().lower().startswith(MODEL_PREFIX):
+        kind = to_model_kind(name.partition(":")[2])
+        return kind if is_model_kind(kind) else None
     base, dot, subtype = name.strip().partition(".")
     kind = f"{find_keyword(base, BASE_KINDS) or base}{dot}{subtype.lower()}"
     return kind if is_valid_kind(kind) else None
@@ -38,7 +42,7 @@ def parse_kind(name: object, field: str) -> str:
         f"{field}.{shown}" if isinstance(name, str) else field,
         f"{shown} is not a valid resource kind",
         f"{hint}use one of {', '.join(BASE_KINDS)}, a subtype such as disk.nvme, or a custom kind "
-        "(for GPU types, use gpu_models)",
+        "(for GPU types, use gpu_models, or gpu:MODEL in a quota)",
     )
 
 

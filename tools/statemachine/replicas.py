@@ -12,6 +12,7 @@ from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
 from tools.statemachine.loops import LoopDetector
+from tools.statemachine.model_limits import check_model_limits
 from tools.statemachine.workload import Workload
 
 COMMANDS_PER_SEED = 500
@@ -80,6 +81,7 @@ class Replicas:
         # Older versions have known futile grants, which must stay as released.
         if rules_version == RULES_VERSION:
             self._loops.observe(entry, records, live.now_ms)
+            check_model_limits(live, [record.event for record in records])
         if rules_version >= RULES_3:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0

@@ -83,6 +83,7 @@ class Workload:
         self._unit_ms = self.pick(1, 1_000, 1_000, 10_000, 10_000, 200_000)
         self.has_pauses = self.rng.happens(1 / 7)
         self.has_tenants = self.rng.happens(1 / 3)
+        self._favours_models = RandomSource(seed, "gpu models").happens(1 / 4)
         self._commands = Swarm(seed, "commands", (SPARSE, MIXED, MIXED))
         self._request_options = Swarm(seed, "request options", (MIXED, DENSE))
         self._other_options = Swarm(seed, "other options", (SPARSE, SPARSE, MIXED, MIXED, DENSE))
@@ -227,10 +228,22 @@ class Workload:
 
     def demand(self) -> Vector:
         rate = (("api_quota", self.pick(1_000, 4_000)),) * self.uses("rates", 0.15)
-        gpu = (("gpu", self.pick(500, 1_000, 2_000)),) * self.uses("gpus", 0.1)
+        gpu = (("gpu", self.pick(500, 1_000, 2_000)),) * self._uses_gpus()
         if rate and self.uses("rates alone", 0.4):
             return rate
         return tuple(sorted(rate + self.cores(1, 1, 2, 2, 3, 4) + gpu + self.custom(0.15)))
+
+    def _has_model_quotas(self) -> bool:
+        return self._favours_models and self.state.rules_version >= RULES_4
+
+    def _uses_gpus(self) -> bool:
+        return self.uses("gpus", 0.1) or (self._has_model_quotas() and self.rng.happens(0.7))
+
+    def _model_amounts(self, chance: float) -> Vector:
+        """Return an amount of a GPU model now and then, in the seeds that have such quotas."""
+        if not (self._has_model_quotas() and self.rng.happens(chance)):
+            return ()
+        return ((self.pick("gpu:a", "gpu:a", "gpu:b"), self.pick(0, 1_000, 1_500, 2_000, 3_000)),)
 
     def custom(self, chance: float, *kinds: str) -> Vector:
         """Return an amount of a custom kind now and then, once the rules allow it."""
@@ -497,11 +510,14 @@ class Workload:
         parent = "" if name == "team" else self.pick("", "team")
         limits = self.cores(3, 4, 8, 12) * self.uses("limits", 0.3)
         nominal = self.cores(0, 2, 4, 8) * self.uses("nominal", 0.3)
+        model_nominal = self._model_amounts(0.3)
         spec = QuotaSpec(
-            nominal=nominal,
-            borrowing=nominal and self.pick((), self.cores(0, 2, 4)),
+            nominal=nominal + model_nominal,
+            borrowing=(nominal and self.pick((), self.cores(0, 2, 4)))
+            + (model_nominal and self.pick((), model_nominal)),
             lending=nominal and self.pick((), (), self.cores(0)),
-            agent_limits=self.cores(2, 4) * self.uses("agent limits", 0.08),
+            agent_limits=self.cores(2, 4) * self.uses("agent limits", 0.08)
+            + self._model_amounts(0.1),
             allocations_max=self.pick(1, 3) if self.uses("counts", 0.06) else -1,
             agent_allocations_max=self.pick(1, 2) if self.uses("counts", 0.06) else -1,
             soft=self.uses("soft", 0.06),
@@ -528,6 +544,7 @@ class Workload:
             spec = replace(
                 spec, nominal_from_parent=bool(nominal), nested_agent_limits=bool(spec.agent_limits)
             )
+        limits += self._model_amounts(0.6) + self.custom(0.15)
         return c.ApplyQuotas(
             (QuotaNode(name, parent, limits, self.pick(0, 1_000, 1_000, 3_000), spec),),
             within=within,

@@ -1297,6 +1297,7 @@ class ListRestrictionsResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     CLOSED_POOLS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    GPU_MODELS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
@@ -1310,21 +1311,60 @@ class ListRestrictionsResponse(_message.Message):
     def closed_pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The pools that are dedicated to other agent types."""
 
+    @_builtins.property
+    def gpu_models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelRestriction]:
+        """The GPU models that the agent type's quotas limit."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___NodeRestriction] | None = ...,
         closed_pools: _abc.Iterable[_builtins.str] | None = ...,
         index: _builtins.int = ...,
+        gpu_models: _abc.Iterable[Global___ModelRestriction] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_pools", b"closed_pools", "index", b"index", "nodes", b"nodes", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_pools", b"closed_pools", "gpu_models", b"gpu_models", "index", b"index", "nodes", b"nodes", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListRestrictionsResponse: _TypeAlias = ListRestrictionsResponse  # noqa: Y015
+
+@_typing.final
+class ModelRestriction(_message.Message):
+    """The cards of a limited GPU model, which only the allocations that count against it may use."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    ALLOCATION_IDS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """The model as quotas name it, such as `gpu:a100`."""
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The cluster's nodes that have such cards."""
+
+    @_builtins.property
+    def allocation_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The caller's allocations of this agent type that count against the model."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        allocation_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_ids", b"allocation_ids", "kind", b"kind", "node_ids", b"node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelRestriction: _TypeAlias = ModelRestriction  # noqa: Y015
 
 @_typing.final
 class NodeRestriction(_message.Message):

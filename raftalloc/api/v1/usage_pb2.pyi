@@ -57,6 +57,7 @@ class UtilizationResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     AT_MS_FIELD_NUMBER: _builtins.int
     CUSTOM_KINDS_FIELD_NUMBER: _builtins.int
+    GPU_MODELS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     active_allocations: _builtins.int
     waiting_requests: _builtins.int
@@ -77,6 +78,10 @@ class UtilizationResponse(_message.Message):
     def custom_kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The registered custom kinds, including those that have no capacity now."""
 
+    @_builtins.property
+    def gpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The GPU models of nodes and pool templates."""
+
     def __init__(
         self,
         *,
@@ -89,11 +94,12 @@ class UtilizationResponse(_message.Message):
         index: _builtins.int = ...,
         at_ms: _builtins.int = ...,
         custom_kinds: _abc.Iterable[_builtins.str] | None = ...,
+        gpu_models: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "gpu_models", b"gpu_models", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

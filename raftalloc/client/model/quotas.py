@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,11 +12,13 @@ from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
 from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.gpu_models import MODEL_PREFIX, covers
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
 from raftalloc.values.quantities import parse_limits
+from raftalloc.values.text import show
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
@@ -159,6 +162,16 @@ def subtype_warnings(node: quotas_pb2.QuotaNode, offered: Collection[str]) -> It
                 f"quota {node.name}: the limit on {kind} does not cover {', '.join(uncovered)}, "
                 f"and nothing offers plain {kind}; set a limit on each subtype"
             )
+
+
+def model_warnings(node: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:
+    """Describe the amounts that have no effect because the fleet has no GPU of their model."""
+    allowance = node.allowance
+    for kind in sorted({*node.limits, *allowance.nominal, *allowance.agent_limits}):
+        name = kind.removeprefix(MODEL_PREFIX)
+        if name != kind and not any(covers(name, model) for model in models):
+            known = f"the models are {', '.join(map(show, models))}" if models else "it has no GPUs"
+            yield f"quota {node.name}: {kind} matches no card in the fleet; {known}"
 
 
 def keep_delegation_flags(old: quotas_pb2.Allowance, new: quotas_pb2.Allowance) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
 from raftalloc.core.model.custom_kinds import is_kind
+from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 from raftalloc.values.times import to_datetime
@@ -74,7 +75,7 @@ class ByKind(Mapping[str, Stats], Generic[Stats]):
         self._stats = dict(stats)
 
     def __getitem__(self, kind: str) -> Stats:
-        if kind not in self._stats and not is_kind(kind):
+        if kind not in self._stats and not (is_kind(kind) or is_model_kind(kind)):
             raise KeyError(kind)
         stats = self._stats.get(kind)
         return self._default_stats(kind) if stats is None else stats

@@ -8,6 +8,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.quotas import (
     merge_quota_node,
+    model_warnings,
     node_from_usage,
     subtype_warnings,
     update_quota_node,
@@ -137,13 +138,18 @@ async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
     return (await quotas.get_quota_usage(request)).defaults
 
 
-async def check_subtypes(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]) -> list[str]:
-    """Return a warning for each limit on a kind of which the fleet has only subtypes."""
+async def check_kinds(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]) -> list[str]:
+    """Return a warning for each limit on an absent GPU model, or on a kind that has only subtypes."""
     try:
-        offered = [kind.kind for kind in (await usage.utilization()).kinds if kind.capacity]
+        fleet = await usage.utilization()
     except RaftallocError:
         return []  # Advice must not make a completed change look as if it had failed.
-    return [warning for node in nodes for warning in subtype_warnings(node, offered)]
+    offered = [kind.kind for kind in fleet.kinds if kind.capacity]
+    return [
+        warning
+        for node in nodes
+        for warning in (*subtype_warnings(node, offered), *model_warnings(node, fleet.gpu_models))
+    ]
 
 
 async def is_configured(quotas: QuotasService, name: str) -> bool:

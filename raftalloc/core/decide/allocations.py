@@ -58,6 +58,7 @@ from raftalloc.core.scheduler.feasibility import (
     quota_blocker,
 )
 from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
+from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.reservations.draws import named_draws, sharing
 from raftalloc.core.state.queue import buckets, pending
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
@@ -208,7 +209,7 @@ def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | No
         return None
     if state.has_plans or state.reservations.any_upcoming() or state.has_budgets:
         return None
-    if state.freed.any():
+    if state.freed.any() or (state.kinds.models and split_by_model(state, queued, demand)):
         return None
     if state.queue.buckets.find(queued) is None:
         return None

@@ -234,6 +234,9 @@ def _fit(
         )
     elif gpu:
         models = state.fleet.model_mask(load_saved_request(state, row).gpu_models)[node]
+        if state.kinds.models and not models.any():
+            # Quotas may have narrowed the saved models, but the other scheduler has the last word.
+            models = state.fleet.model_mask(())[node]
         devices = choose_devices(device_free, models, gpu) or ()
     for kind, amount in demand:
         # GPU units that are free in total are of no use unless suitable devices were found.

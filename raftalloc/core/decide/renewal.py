@@ -28,6 +28,7 @@ from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.quota.model_usage import charged_parts
 from raftalloc.core.quota.spending import allocation_workflow
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
@@ -158,7 +159,7 @@ def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejecti
     The allocation itself is already charged, so the free quota need only cover the reservations.
     """
     for quota in state.quotas.chain(state.allocations.get(row, "quota")):
-        for kind, amount, _ in state.allocations.parts(row):
+        for kind, amount in charged_parts(state, row):
             if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
                 continue  # A soft limit only reports an excess.
             # The most of this quota that upcoming reservations need at once before the new end.
@@ -174,7 +175,7 @@ def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejecti
 def _check_extension_borrowing(state: State, row: int, new_ends_ms: int) -> Rejection | None:
     """Check that borrowing headroom covers the reservations the extension would overlap."""
     chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
-    for kind, amount, _ in state.allocations.parts(row):
+    for kind, amount in charged_parts(state, row):
         headroom = checks.available_until(state, chain, kind, new_ends_ms)
         # The headroom is net of this allocation and the reservations, so 0 is enough.
         if headroom.amount < 0:

@@ -27,6 +27,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, QuotaBurst, QuotaOverrun, QuotaSpec
 from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.quota.model_usage import allocation_models, undrawn_models
 from raftalloc.core.quota.nominal_shares import divide_nominal
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.quotas.tree import ROOT
@@ -203,11 +204,19 @@ def rebuild_buckets(state: State) -> None:
 
 def rebuild_agent_usage(state: State) -> None:
     """Sum per-agent usage over all allocations and open reservations. O(allocations)."""
+    usage = state.quotas.agent_usage
     for row in state.charged_rows(state.allocations.live_rows()).tolist():
         _add_agent_usage(state, row, +1)
+        if models := allocation_models(state, row):
+            usage.change(*_agent_names(state, row), state.allocations.get(row, "quota"), models)
     for reservation in state.reservations.by_id.values():
         if reservation.open:
             charge_reservation_agent(state, reservation, +1)
+            event = reservation.event
+            models = undrawn_models(state, reservation)
+            usage.change(
+                event.agent_id, event.agent_type, state.quotas.row(event.agent_type), models
+            )
 
 
 def charge_agent(state: State, row: int, sign: int) -> None:

@@ -21,6 +21,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
+from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.quotas.shares import (
@@ -115,7 +116,7 @@ class BorrowingOverlay:
     def _dominant(self, position: TreePosition, weight: int) -> Share:
         row, is_direct = position
         lender = row if is_direct else self._state.quotas.parents[row]
-        kinds = range(len(self._state.kinds))
+        kinds = self._state.kinds.supplied_columns()
         over = [(kind, amount) for kind in kinds if (amount := self.borrowed(position, kind)) > 0]
         return max_share(
             (amount * WEIGHT_ONE, (self._potential(lender, kind) or amount) * weight)
@@ -176,12 +177,12 @@ class BorrowingOverlay:
                 continue
             event = state.planned_starts.by_id[preemptor].event
             quota = state.quotas.charged_row(state.queue.requests[preemptor].queued.agent_type)
-            for name, amount in event.total():
+            for name, amount in charged_by_plan(state, event):
                 totals[quota, state.kinds.column(name)] += amount
             victims += state.allocations.victims.get(preemptor, ())
         if victims:
             charged = state.charged_rows(np.array(victims))
-            rows, kinds, amounts, _, _ = state.allocations.all_parts(charged)
+            rows, kinds, amounts = charged_columns(state, charged)
             quotas = state.allocations.table.columns["quota"][rows].tolist()
             for quota, kind, amount in zip(quotas, kinds.tolist(), amounts.tolist(), strict=True):
                 totals[quota, kind] -= amount

@@ -223,7 +223,9 @@ def _pending_demand(state: State) -> dict[int, dict[int, int]]:
     """Return pending demand by kind and quota row, with an entry for every kind in use."""
     quotas = state.quotas
     taken = quotas.used[quotas.row(ROOT)] + quotas.held[quotas.row(ROOT)]
-    found: dict[int, dict[int, int]] = {kind: {} for kind in range(len(state.kinds)) if taken[kind]}
+    found: dict[int, dict[int, int]] = {
+        kind: {} for kind in state.kinds.supplied_columns() if taken[kind]
+    }
     for waiting in state.queue.requests.values():
         if waiting.queued.reservation_id:
             continue

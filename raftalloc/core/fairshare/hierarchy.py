@@ -58,7 +58,8 @@ def is_group(state: State, row: int) -> bool:
 def current_usage(state: State, row: int) -> Amounts:
     """Return a subtree's usage by kind, including amounts held by open reservations."""
     taken = state.quotas.used[row] + state.quotas.held[row]
-    return {kind: int(taken[kind]) for kind in np.flatnonzero(taken).tolist()}
+    models = state.kinds.models  # Their cards are already counted under `gpu`.
+    return {kind: int(taken[kind]) for kind in np.flatnonzero(taken).tolist() if kind not in models}
 
 
 def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
@@ -67,18 +68,24 @@ def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
     Fall back to current usage if history is disabled.
     """
     history = state.quotas.history
-    amounts = current_usage(state, row)
     if not history.enabled:
-        return amounts, 1
+        return current_usage(state, row), 1
     at_ms = history.next_sample_ms()
-    return history.scaled_usage(row, amounts, at_ms), history.weight(at_ms)
+    return _scaled_usage(state, row, at_ms), history.weight(at_ms)
+
+
+def _scaled_usage(state: State, row: int, at_ms: int) -> Amounts:
+    used = state.quotas.history.scaled_usage(row, current_usage(state, row), at_ms)
+    for column in state.kinds.models:
+        used.pop(column, None)
+    return used
 
 
 def average_usage(state: State, row: int) -> Amounts:
     """Return a subtree's average usage up to now, in canonical units rounded down."""
     history = state.quotas.history
     weight = history.weight(state.now_ms)
-    used = history.scaled_usage(row, current_usage(state, row), state.now_ms) if weight else {}
+    used = _scaled_usage(state, row, state.now_ms) if weight else {}
     return {kind: amount // weight for kind, amount in used.items()}
 
 

@@ -22,6 +22,7 @@ from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
 from raftalloc.core.placement.at_risk import watched_rows
+from raftalloc.core.quota.model_usage import has_gpus
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
@@ -47,6 +48,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         is_slow |= (watched_rows(state)[suppliers] & in_use).any(axis=1)
     if state.delegations.by_id:
         is_slow |= quota_guard.is_prepaid(state, rows)
+    if state.kinds.models:
+        is_slow |= has_gpus(state, rows)
     if state.budgets.by_row:
         is_slow |= quota_guard.is_tallied(state, rows)
     if state.templates.watched:

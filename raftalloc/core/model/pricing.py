@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -16,6 +15,7 @@ from raftalloc.core.model.billing import (
     TOKEN_DIMENSIONS,
 )
 from raftalloc.core.model.costs import PricesSet
+from raftalloc.core.model.gpu_models import covers
 from raftalloc.core.model.periods import TOKENS
 from raftalloc.core.model.quantities import GPU, base_kind, unit_scale
 
@@ -46,10 +46,6 @@ def split_price_class(label: str) -> tuple[str, list[str]]:
     """Return the node class, and the one GPU model or else that of each device."""
     node_class, *models = label.split(_SEPARATOR)
     return node_class, models
-
-
-def _words(name: str) -> str:
-    return re.sub(r"[ _-]+", " ", f" {name.casefold()} ")
 
 
 class ResourcePrices:
@@ -98,8 +94,7 @@ class ResourcePrices:
 
     def _find_model(self, model: str) -> Key | None:
         """Match whole words, so that `a100` prices `NVIDIA A100-SXM4`. The longest name wins."""
-        words = _words(model)
-        keys = [key for key in self._picos if key[0] == GPU and key[1] and _words(key[1]) in words]
+        keys = [key for key in self._picos if key[0] == GPU and key[1] and covers(key[1], model)]
         return max(keys, key=lambda key: (len(key[1]), key[1].casefold()), default=None)
 
     def _find(self, kind: str, node_class: str) -> Key | None:

@@ -16,6 +16,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from raftalloc.core.model.gpu_models import MODEL_PREFIX
+
 Vector = tuple[tuple[str, int], ...]
 """A sparse demand, capacity or limit: (kind, canonical units) pairs, sorted and unique by kind."""
 
@@ -49,6 +51,7 @@ UNIT_OF_BASE: Final = {
 }
 
 GPU: Final = "gpu"
+GPU_COLUMN: Final = BASE_KINDS.index(GPU)
 DEVICE_UNITS: Final = 1000
 """Canonical units of one GPU device."""
 
@@ -91,7 +94,7 @@ def unit_scale(kind: str) -> int:
 
 def display_unit(kind: str) -> str:
     """Return the name of the display unit, such as `GB` or `cores`."""
-    return UNIT_OF_BASE.get(base_kind(kind), "units")
+    return UNIT_OF_BASE.get(GPU if kind.startswith(MODEL_PREFIX) else base_kind(kind), "units")
 
 
 @lru_cache(1024)

@@ -32,6 +32,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.constraints import needs_rules_2
 from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import is_billed_kind
 from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4
 
@@ -122,6 +123,7 @@ def required_rules(command: Command) -> int:
         RULES_3 if _has_billed_value(command) else RULES_1,
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
+        RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
         *_added_fields_in_use(command).values(),
     )
 
@@ -134,6 +136,13 @@ def offered_kinds(command: Command) -> list[str]:
         keys = [key.partition(".") for key, _ in command.values + command.discovered]
         return [name for group, _, name in keys if group == "capacity"]
     return []
+
+
+def _limited_kinds(command: Command) -> list[str]:
+    if isinstance(command, commands.SetQuota):
+        return [kind for kind, _ in command.limits]
+    nodes = command.nodes if isinstance(command, commands.ApplyQuotas) else ()
+    return [kind for node in nodes for kind in (*dict(node.limits), *node.allowance.kinds)]
 
 
 def drop_newer_fields(command: Command, version: int) -> tuple[Command, list[str]]:

@@ -34,6 +34,8 @@ class Demand:
         admitted: The pools, among those dedicated to certain quotas, that the member may use.
         tenant: The tenant whose allocations the topology rules count.
         unplaced_parts: Node parts that need only quota, because an external scheduler picks the node.
+        model_parts: The GPUs again, under each model kind that they may count against. Only a choice
+            of `scheduler.model_choices` has them.
         roles: If a gang's members differ, every demand and its number of members, starting with
             this one. Otherwise empty.
     """
@@ -50,6 +52,7 @@ class Demand:
     admitted: tuple[str, ...] = ()
     tenant: str = ""
     unplaced_parts: tuple[tuple[int, int], ...] = ()
+    model_parts: tuple[tuple[int, int], ...] = ()
     roles: tuple[tuple[Demand, int], ...] = ()
 
     def by_role(self, members: int) -> tuple[tuple[Demand, int], ...]:
@@ -66,12 +69,12 @@ class Demand:
 
     @cached_property
     def parts(self) -> tuple[tuple[int, int], ...]:
-        """`(column, amount)` for every requested kind."""
-        return self.supplied_parts + self.unplaced_parts
+        """`(column, amount)` for every kind that is charged to quotas."""
+        return self.supplied_parts + self.unplaced_parts + self.model_parts
 
     @cached_property
     def supplied_parts(self) -> tuple[tuple[int, int], ...]:
-        """The parts that need capacity. `unplaced_parts` need only quota."""
+        """The parts that need capacity. The others need only quota."""
         return self.node_parts + self.provider_parts
 
     @cached_property

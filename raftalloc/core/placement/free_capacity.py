@@ -27,6 +27,7 @@ class Placement:
         alternative: The 1-based alternative used, or 0 for the primary demand.
         end_ms: The end that a reservation imposes on a request without a duration, or 0.
         role: The member's index in `Demand.roles`, or 0.
+        models: The GPU models to which quotas have restricted the member, if any.
     """
 
     node: int
@@ -35,6 +36,7 @@ class Placement:
     alternative: int = 0
     end_ms: int = 0
     role: int = 0
+    models: tuple[str, ...] = ()
 
     def supplier_id(self, state: State, column: int) -> str:
         """Return the ID of a kind's supplier, or the placeholder node if an external scheduler picks it."""

@@ -27,6 +27,7 @@ from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
+from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column, weighted_score
 from raftalloc.core.state.reservations.bookings import BookingColumns
@@ -196,7 +197,7 @@ def charged_at(
     freed = np.zeros(len(state.quotas.parents), np.int64)
     # A migration is charged once, to its original. `charged_rows` drops the replacement.
     gone_rows = state.charged_rows(np.flatnonzero(is_gone))
-    rows, kinds, amounts, _, _ = allocations.all_parts(gone_rows)
+    rows, kinds, amounts = charged_columns(state, gone_rows)
     amounts_of_kind = np.where(kinds == column, amounts, 0)
     np.add.at(freed, allocations.table.columns["quota"][rows], amounts_of_kind)
     # `booked` has one entry per reservation and resource. `slot` is the kind column, and an open
@@ -215,5 +216,5 @@ def agent_usage_of(state: State, agent_id: str, agent_type: str, column: int, ro
     is_own = columns["agent"][rows] == state.strings.find(agent_id)
     is_own &= columns["quota"][rows] == state.quotas.row(agent_type)
     rows = rows[is_own]
-    _, kinds, amounts, _, _ = state.allocations.all_parts(state.charged_rows(rows))
+    _, kinds, amounts = charged_columns(state, state.charged_rows(rows))
     return int(amounts[kinds == column].sum())

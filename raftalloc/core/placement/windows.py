@@ -159,7 +159,8 @@ def _quota_requirements(
         if quota in quotas.soft:
             continue
         surplus: dict[int, Column] = {}
-        for column, amount in demand.parts:
+        # Model kinds are left to the exact check: `_future_changes` lacks their releases.
+        for column, amount in demand.supplied_parts:
             if quotas.limit[quota, column] != NO_LIMIT:
                 remaining = quotas.free(quota, column) - amount * nodes
                 surplus[column] = np.array([max(remaining, -NO_LIMIT)])  # Stay within int64.

@@ -26,6 +26,7 @@ from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
+from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.allocations.table import ColumnName
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
@@ -152,7 +153,7 @@ def is_under_hourly_cap(state: State) -> Mask:
 
 def holders_of(state: State, rows: Column, kind: int) -> Column:
     """Return those of the allocation `rows` that hold the kind in column `kind`."""
-    owners, kinds, *_ = state.allocations.all_parts(rows)
+    owners, kinds, _ = charged_columns(state, rows)
     holders: Column = owners[kinds == kind]
     return holders
 

@@ -20,9 +20,9 @@ from raftalloc.core.preemption.capacity import Target
 from raftalloc.core.preemption.eligibility import column, holders_of
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.claims import claimed_quota
+from raftalloc.core.quota.model_usage import Parts
 from raftalloc.core.scheduler.capacity_waits.replacements import Replacement
 from raftalloc.core.scheduler.feasibility import build_charge
-from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
@@ -107,12 +107,12 @@ class QuotaTrial:
                 remaining.append(Deficit(headroom.row, kind, requested - headroom.amount))
         return remaining
 
-    def release(self, victim: int, parts: list[Part], sign: int) -> None:
+    def release(self, victim: int, parts: Parts, sign: int) -> None:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
         if not (self._deficits or self._requested_over_bound):
             return
         state = self._state
-        amounts = {kind: amount for kind, amount, _ in parts}
+        amounts = dict(parts)
         quota = state.allocations.get(victim, "quota")
         for deficit in self._deficits:
             is_counted = deficit.agent is None or deficit.agent.owns_row(state, victim)

@@ -52,7 +52,7 @@ from raftalloc.core.preemption.selection import Selection
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
-from raftalloc.core.scheduler.feasibility import known_options
+from raftalloc.core.scheduler.feasibility import known_choices
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.planned_starts import PlannedStart
@@ -93,7 +93,7 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
     """
     work.spend(50 + len(eligible) // 100)
     rows = np.flatnonzero(eligible)
-    for option, demand in known_options(state, queued):
+    for option, demand in known_choices(state, queued):
         plan = _plan_option(state, option, demand, remaining, rows)
         if plan is not None:
             return plan
@@ -119,8 +119,9 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
         placements = trial.finish()
         return None if placements is None else Plan(target, placements, trial.victims)
 
-    for option, demand in known_options(state, queued):
-        if option.demand == claim.demand:  # A claim records only the demand of its option.
+    for option, demand in known_choices(state, queued):
+        # A claim records only the demand of its option, and the models of its choice.
+        if option.demand == claim.demand and claim.gpu_models in ((), option.gpu_models):
             # A request that has a claim respects only other claims, and those bypass `respects`.
             target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)

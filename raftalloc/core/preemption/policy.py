@@ -41,10 +41,11 @@ from raftalloc.core.fairshare.borrowers import (
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.grades import GRADE_MIN, GRADES_PER_CLASS, preemptor_grade, victim_grade
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
-from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.quota.model_usage import Parts, charged_parts
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.shares import SharePath, compare_share_paths
 from raftalloc.core.state.root import State
@@ -191,6 +192,8 @@ class VictimPolicy:
         if not self.reclaims or quota == self._quota:
             return "" if by_priority else None
         side, path = self._sides(quota)
+        short = self._with_models(short)
+        scarce = self._with_models(scarce)
         parts = self._charged_parts(victims)
         contested = [kind for kind in dict(parts) if kind in self._kinds]  # Held and requested.
         borrowed = self._borrowed_kinds(path, [kind for kind in contested if kind in short])
@@ -205,6 +208,11 @@ class VictimPolicy:
             return self._state.quotas.names[borrower_row]
         # `Mode.below_nominal` is only for owners. Priority alone never takes another's nominal quota.
         return "" if by_priority and not loss.kinds_below_nominal else None
+
+    def _with_models(self, kinds: Kinds) -> Kinds:
+        """Add the request's model kinds to a shortage of GPUs, so that their owner may reclaim."""
+        models = (kind for kind in self._kinds if kind in self._state.kinds.models)
+        return (*kinds, *models) if GPU_COLUMN in kinds else kinds
 
     def _measure_loss(
         self, quota: int, path: TreePath, parts: list[tuple[int, int]], contested: list[int]
@@ -236,16 +244,14 @@ class VictimPolicy:
         parts = []
         for victim in victims:
             if not self._state.is_uncharged(victim):
-                parts += [
-                    (kind, amount) for kind, amount, _ in self._state.allocations.parts(victim)
-                ]
+                parts += charged_parts(self._state, victim)
         return parts
 
-    def release(self, victim: int, parts: list[Part], sign: int) -> None:
+    def release(self, victim: int, parts: Parts, sign: int) -> None:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
         if self.reclaims:
             quota = self._state.allocations.get(victim, "quota")
-            self._current.charge(quota, [(kind, amount) for kind, amount, _ in parts], -sign)
+            self._current.charge(quota, parts, -sign)
 
     def _sides(self, quota: int) -> tuple[TreePosition, TreePath]:
         """Return the request's side, and the path from another quota's side down to that quota.

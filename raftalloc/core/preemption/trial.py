@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, partial
 
 from raftalloc.core import work
 from raftalloc.core.placement.free_capacity import Placement
@@ -21,6 +21,7 @@ from raftalloc.core.preemption.eligibility import Gang, Gangs, grade, with_other
 from raftalloc.core.preemption.headroom import QuotaTrial
 from raftalloc.core.preemption.labels import LabelTrial
 from raftalloc.core.preemption.policy import VictimPolicy
+from raftalloc.core.quota.model_usage import charged_parts
 from raftalloc.core.state.root import State
 
 EXACT_PRUNING_MAX = 1_024
@@ -62,6 +63,7 @@ class Trial:
         self._policy = policy
         # The `(kind, amount, supplier)` entries that an allocation row holds.
         self._parts = cache(state.supplied_parts)
+        self._charged_parts = cache(partial(charged_parts, state))
         # The number of victims in each gang. The count under None, for all others, is never read.
         self._losses: Counter[Gang | None] = Counter()
 
@@ -186,7 +188,8 @@ class Trial:
         # A migration's replacement holds capacity, but only its original counts in quotas and gangs.
         if self.state.is_uncharged(row):
             return
-        self.quota.release(row, parts, sign)
+        charged = self._charged_parts(row)
+        self.quota.release(row, charged, sign)
         if self._policy is not None:
-            self._policy.release(row, parts, sign)
+            self._policy.release(row, charged, sign)
         self._losses[self.gangs.of(row)] += sign

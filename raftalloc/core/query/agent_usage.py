@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.quota.model_usage import charged_columns, undrawn_models
 from raftalloc.core.state.quotas.agent_usage import AgentUsage as AgentTotals
 from raftalloc.core.state.root import State
 
@@ -80,11 +81,8 @@ def _add_allocations(state: State, subtree: list[int], totals: _UsageTotals) -> 
     pairs = np.stack((columns["agent"][rows], columns["quota"][rows]))
     leaves, index, counts = np.unique(pairs, axis=1, return_inverse=True, return_counts=True)
     sums: Rows = np.zeros((leaves.shape[1], len(state.kinds)), np.int64)
-    index = index.reshape(-1)
-    for part in range(columns["kinds"].shape[1]):
-        present = columns["kind_count"][rows] > part
-        kinds, amounts = (columns[name][rows[present], part] for name in ("kinds", "amounts"))
-        np.add.at(sums, (index[present], kinds), amounts)
+    owners, kinds, amounts = charged_columns(state, rows)
+    np.add.at(sums, (index.reshape(-1)[rows.searchsorted(owners)], kinds), amounts)
     for leaf in range(leaves.shape[1]):
         agent, row = leaves[:, leaf].tolist()
         holding = totals.entry(state.strings.text(agent), row)
@@ -100,9 +98,9 @@ def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTota
         if not reservation.open or row not in subtree:
             continue
         amounts = totals.entry(booking.agent_id, row).amounts
-        for kind, _ in booking.demand:
-            column = state.kinds.column(kind)
-            amounts[column] = amounts.get(column, 0) + reservation.remaining[kind]
+        remaining = state.kinds.columns(tuple(reservation.remaining.items()))
+        for column, amount in (remaining | undrawn_models(state, reservation)).items():
+            amounts[column] = amounts.get(column, 0) + amount
 
 
 def _build_usage(state: State, agent_id: str, row: int, holding: AgentTotals) -> AgentUsage:

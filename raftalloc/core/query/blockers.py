@@ -58,6 +58,7 @@ from raftalloc.core.scheduler.feasibility import (
     end_time_ms,
     request_options,
 )
+from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.rejections import find_throttled_node
 from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
 from raftalloc.core.state.fleet.inventory import Mask
@@ -98,10 +99,15 @@ def find_blocker_sets(
             if isinstance(demand, Demand)
             else _unknown_kind_blockers(option, demand)
         )
-        if not analysis.sets:
-            return BlockerSets((), ())
         analyses.append(_tag_with_alternative(analysis, number))
-    sets = tuple(blockers for analysis in analyses for blockers in analysis.sets)
+    return _any_of(analyses)
+
+
+def _any_of(analyses: list[BlockerSets]) -> BlockerSets:
+    """Combine the analyses of several ways to start: all their blockers, and the easiest change."""
+    if not all(analysis.sets for analysis in analyses):
+        return BlockerSets((), ())
+    sets = tuple(dict.fromkeys(blockers for analysis in analyses for blockers in analysis.sets))
     fixable = [analysis.changes for analysis in analyses if analysis.changes]
     return BlockerSets(sets, min(fixable, key=_effort, default=()))
 
@@ -138,6 +144,17 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         and explain.explain_queued(state, queued).reservation_id
     ):
         return BlockerSets((), ())
+    choices = split_by_model(state, queued, demand) if allowed_nodes is None else []
+    analyses = [
+        _analyze_choice(state, queued, choice, allowed_nodes)
+        for _, choice in choices or [(queued, demand)]
+    ]
+    return _any_of(analyses)
+
+
+def _analyze_choice(
+    state: State, queued: Queued, demand: Demand, allowed_nodes: Mask | None
+) -> BlockerSets:
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     sets: list[tuple[Blocker, ...]] = []
     changes: list[Change] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from raftalloc.core import work
+from raftalloc.core.quota.model_usage import charged_parts
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
 
@@ -27,6 +28,6 @@ def usage_on_lost_nodes(
                 and (agent is None or agent.owns_row(state, row))
                 and not state.is_uncharged(row)
             ):
-                amounts = (amount for each, amount, _ in allocations.parts(row) if each == column)
+                amounts = (amount for each, amount in charged_parts(state, row) if each == column)
                 usage[state.fleet.ids[node]] += sum(amounts) if kind else 1
     return (+usage).most_common()

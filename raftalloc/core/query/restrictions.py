@@ -13,6 +13,7 @@ from raftalloc.core.model.events import CORDONED, READY
 from raftalloc.core.model.node_layers import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE, DEVICES
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.placement.external import free_without, in_workflow
+from raftalloc.core.quota.model_usage import charged_columns, limited_models
 from raftalloc.core.state.root import State
 
 
@@ -65,6 +66,28 @@ def restrictions(
             limit = state.kinds.vector(free.clip(min=0).tolist())
         if is_closed or is_avoided or limit is not None:
             yield Restriction(node.node_id, is_closed, is_avoided, limit)
+
+
+def model_restrictions(
+    state: State, principal: str, cluster: str, agent_type: str
+) -> Iterator[tuple[str, list[str], list[int]]]:
+    """Yield each limited model kind, the cluster's nodes that have it, and the allocations charged to it."""
+    limited = limited_models(state, agent_type)
+    if not limited:
+        return
+    fleet = state.fleet
+    columns = state.allocations.table.columns
+    live = state.allocations.live_rows()
+    work.spend(len(live) // 50)
+    is_own = in_workflow(state, live, *map(state.strings.find, (principal, cluster)))
+    is_own &= columns["agent_type"][live] == state.strings.find(agent_type)
+    rows, kinds, _ = charged_columns(state, live[is_own])
+    members = fleet.constraint_mask((Constraint(CLUSTER_ATTRIBUTE, IN, (cluster,)),))
+    for column in limited:
+        if models := state.covered_models(column):
+            nodes = np.flatnonzero(members & fleet.model_mask(models).any(axis=1))
+            ids = columns["id"][rows[kinds == column]].tolist()
+            yield state.kinds.names[column], [fleet.ids[row] for row in nodes.tolist()], ids
 
 
 def _is_closed_by_operator(state: State, row: int) -> bool:

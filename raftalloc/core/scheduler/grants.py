@@ -71,6 +71,8 @@ def build_grant(
         chosen = queued.terms.alternatives[placement.alternative - 1]
         demand = chosen.demand
         models = chosen.gpu_models
+    if queued.terms.unplaced:  # Without cards, it counts against the models that are saved.
+        models = placement.models or models
     # Migration and preemption need these later. The event stores them as `wish`, and stores what is
     # needed to requeue the allocation as `again`.
     saved = build_saved_request(models, role.constraints, queued.policy, role.terms)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.core.model import bindings
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
-from raftalloc.core.query.restrictions import closed_pools, restrictions
+from raftalloc.core.query.restrictions import closed_pools, model_restrictions, restrictions
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
@@ -74,6 +74,10 @@ def list_restrictions(
     return fleet_pb2.ListRestrictionsResponse(
         index=state.index,
         closed_pools=closed_pools(state, agent_type),
+        gpu_models=[
+            fleet_pb2.ModelRestriction(kind=kind, node_ids=nodes, allocation_ids=ids)
+            for kind, nodes, ids in model_restrictions(state, principal, cluster, agent_type)
+        ],
         nodes=[
             fleet_pb2.NodeRestriction(
                 node_id=restriction.node_id,

@@ -40,6 +40,7 @@ from raftalloc.core.model.adjustments import (
 )
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import WEIGHT_MAX, DelegateBudget
+from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import (
     AMOUNT_S_MAX,
     COST,
@@ -140,7 +141,7 @@ def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
     weight = SAME_WEIGHT
     if message.HasField("weight"):
         weight = validation.int_in_range(f"{field}.weight", message.weight, 0, commands.WEIGHT_MAX)
-    limits = validation.vector(f"{field}.limits", message.limits, KINDS_MAX, 0)
+    limits = validation.quota_amounts(f"{field}.limits", message.limits)
     quota_spec = _parse_quota_spec(f"{field}.allowance", name, message.allowance)
     check_targets(f"{field}.allowance.adjustments", limits, quota_spec)
     if name != ROOT and not parent:
@@ -195,7 +196,7 @@ def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
     """Validate one message field and convert it to its stored form."""
     match spec.type:
         case FieldType.AMOUNTS:
-            return validation.vector(field, value, KINDS_MAX, 0)
+            return validation.quota_amounts(field, value)
         case FieldType.MULTIPLIER if 0 < value < commands.WEIGHT_ONE:
             remedy = f"use at least {commands.WEIGHT_ONE} (100% of the limits), or 0 to disable"
             raise InvalidRequest(field, f"{value} is too small", remedy)
@@ -257,6 +258,9 @@ def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
         if message.kind != COST and message.at_zero == PREEMPT:
             problem = "cannot be preempt, because allocations use no tokens"
             raise InvalidRequest(f"{field}.at_zero", problem, "use refuse, or a cost budget")
+    elif is_model_kind(message.kind):
+        remedy = f"use a budget of gpu, or one of cost with a price for {message.kind}"
+        raise InvalidRequest(f"{field}.kind", "cannot be a GPU model", remedy)
     elif not validation.is_valid_kind(message.kind):
         problem = f"{validation.quote(message.kind)} is not a valid resource kind"
         raise InvalidRequest(f"{field}.kind", problem, "use a kind such as gpu or disk.nvme")

@@ -423,7 +423,7 @@ def parse_set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
     return commands.SetQuota(
         name=validation.required_name("agent_type", request.agent_type),
         parent=validation.optional_name("parent", request.parent),
-        limits=validation.vector("limits", request.limits, KINDS_MAX, 0),
+        limits=validation.quota_amounts("limits", request.limits),
         weight=validation.int_in_range("weight", request.weight, 0, commands.WEIGHT_MAX),
     )
 

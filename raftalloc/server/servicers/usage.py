@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.query import views
+from raftalloc.core.scheduler.model_choices import known_models
 from raftalloc.server import validation
 from raftalloc.server.convert import responses
 from raftalloc.server.convert.reports import check_report
@@ -49,6 +50,7 @@ class UsageServicer:
             views.utilization(state), self._engine.index, at_ms
         )
         response.custom_kinds.extend(filter(is_custom_kind, state.kinds.names))
+        response.gpu_models.extend(known_models(state))
         return response
 
     async def Report(

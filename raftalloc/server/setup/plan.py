@@ -18,7 +18,7 @@ from raftalloc.client.client import IN_PROCESS, Client
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.client.rpc.status import UnknownMethod
-from raftalloc.client.stubs.quotas import check_subtypes
+from raftalloc.client.stubs.quotas import check_kinds
 from raftalloc.config import Config
 from raftalloc.config.document import flatten
 from raftalloc.core.model.access import MANAGE_QUOTAS
@@ -189,7 +189,7 @@ class Plan:
                 on_change(change)
         if quotas := self._wanted.get("quotas"):
             self.notes.extend(
-                await check_subtypes(client.usage, (each.request for each in quotas.values()))
+                await check_kinds(client.usage, (each.request for each in quotas.values()))
             )
         return rejections
 

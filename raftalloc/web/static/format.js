@@ -30,7 +30,7 @@ const TICK_TIME = new Intl.DateTimeFormat("en-US", CLOCK);
 const TICK_SECONDS = new Intl.DateTimeFormat("en-US", { ...CLOCK, second: "2-digit" });
 const TICK_DAY = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
 
-const base = (kind) => kind.split(".")[0];
+const base = (kind) => kind.split(/[.:]/)[0];
 
 export const unit = (kind) => UNITS[base(kind)]?.[1] ?? "";
 export const isBilled = (kind) => ["cost", "tokens"].includes(base(kind));

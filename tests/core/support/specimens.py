@@ -308,7 +308,7 @@ EVENTS: tuple[Event, ...] = (
     ),
     events.Promised(
         8, 1_800_000_000_000, 0, held=False, members=2, demand=(("cpu", 1),), nodes=("n1", "n1"),
-        suppliers=("n1", "n1"), devices=(), roles=(GangRole(1, (("cpu", 2),)),),
+        suppliers=("n1", "n1"), devices=(), roles=(GangRole(1, (("cpu", 2),)),), gpu_models=("A100",),
     ),
     events.PromiseDropped(7),
     events.Resized(7, DEMAND, SUPPLIERS, DEVICES, "agent_7", "audit", "n1"),

@@ -69,6 +69,23 @@ def test_spread_pods_respect_pools_cordons_reservations_and_other_clients(site):
     assert [each.state for each in site.system.allocations("others")] == [LIVE]
 
 
+def test_spread_pods_stay_within_a_quota_by_gpu_model(site):
+    models = {"a": "NVIDIA-A100-SXM4-80GB", "b": "Tesla-T4"}
+    a100, t4 = (
+        site.add_node({"zone": zone, "nvidia.com/gpu.product": model}, gpu=4)
+        for zone, model in models.items()
+    )
+    cli(site.system, f"quota set {site.namespace} gpu:a100=1")
+    for number in range(4):
+        site.add_pod(f"pod-{number}", gpu=1, **SPREAD)
+    site.await_agreement(4)
+    assert list(site.placed().values()) == [t4] * 4
+    site.add_pod("fifth", gpu=1)
+    assert site.await_binding("fifth") == a100
+    site.add_pod("sixth", gpu=1)
+    assert "gpu:a100" in site.await_event("sixth", "Queued")
+
+
 def test_a_late_binding_does_not_displace_another_client(site):
     site.add_node({"pool": "late"})
     site.add_pod("first", containers=listening(1))

@@ -157,13 +157,13 @@ def _print_change(
     connection: Connection, response: quotas_pb2.SetQuotaResponse, settings: Mapping[str, Any]
 ) -> None:
     connection.show(response, lambda: _print_quota(response.quota))
-    _warn_about_subtypes(connection, [node_from_usage(response.quota, response.quota.agent_type)])
+    _warn_about_kinds(connection, [node_from_usage(response.quota, response.quota.agent_type)])
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         _warn_if_reclaim_off(connection)
 
 
-def _warn_about_subtypes(connection: Connection, nodes: Iterable[quotas_pb2.QuotaNode]) -> None:
-    for warning in connection.call(lambda client: quotas.check_subtypes(client.usage, nodes)):
+def _warn_about_kinds(connection: Connection, nodes: Iterable[quotas_pb2.QuotaNode]) -> None:
+    for warning in connection.call(lambda client: quotas.check_kinds(client.usage, nodes)):
         output.print_line(f"warning: {warning}", error=True)
 
 
@@ -264,7 +264,7 @@ def _plan_file_change(
     by_name = {quota.agent_type: quota for quota in current.quotas}
     check_references(content, by_name)
     pin_versions(request, by_name)
-    _warn_about_subtypes(connection, request.nodes)
+    _warn_about_kinds(connection, request.nodes)
     return request, list(diff_quotas(request, by_name))
 
 

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.model.events import (
     AWAITING_CAPACITY,
@@ -32,9 +34,12 @@ from raftalloc.core.placement.reservations import (
 )
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.capacity_waits import waits
+from raftalloc.core.scheduler.model_choices import model_choices, placed_models
+from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
+from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
@@ -132,7 +137,30 @@ def place_resources(
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
         waits.subtract_plans(state, free, ahead, *window)
     taken, eligible = _nodes_within_group(state, reservation, demand)
-    return place_reservation(state, free, demand, taken, eligible)
+    placement = place_reservation(state, free, demand, taken, eligible)
+    if placement is None or _has_model_quota(state, reservation, placement, window):
+        return placement
+    for models in model_choices(state, booking.agent_type, demand.models, may_mix=False):
+        placement = place_reservation(state, free, replace(demand, models=models), taken, eligible)
+        if placement and _has_model_quota(state, reservation, placement, window):
+            return placement
+    return None
+
+
+def _has_model_quota(
+    state: State, reservation: Reservation, placement: Placement, window: tuple[int, int]
+) -> bool:
+    """Return whether quotas allow the models of the new cards, beyond what is booked already."""
+    added = placed_models(state, [placement])
+    if added:
+        added -= state.booked_models(reservation)
+    if not added:
+        return True
+    booking = reservation.event
+    tenant = tenant_of(state, booking.principal, booking.agent_type)
+    no_rows = np.zeros(0, np.int64)
+    parts = tuple(sorted(added.items()))
+    return not check_window_quota(state, booking, tenant, parts, window, no_rows, expected=None)
 
 
 def _nodes_within_group(

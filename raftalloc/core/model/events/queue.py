@@ -185,6 +185,7 @@ class Promised:
             resources are kept for the request from `start_ms` until this time. A hold without
             `suppliers` keeps only quota.
         roles: The last members of a gang, whose demands replace `demand`.
+        gpu_models: The GPU models whose quota it keeps. Empty unless some quota names a model.
     """
 
     request_id: int
@@ -198,6 +199,7 @@ class Promised:
     devices: Vector
     expires_ms: int = 0
     roles: tuple[GangRole, ...] = ()
+    gpu_models: tuple[str, ...] = ()
 
     def total(self) -> Vector:
         """Return the demand of all planned members."""

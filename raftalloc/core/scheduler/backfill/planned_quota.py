@@ -23,6 +23,7 @@ from raftalloc.core import work
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
+from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns, undrawn_models
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
@@ -157,12 +158,18 @@ class QuotaForecast:
         if column == _COUNT:
             np.add.at(totals, columns["quota"][rows], 1)
         else:
-            amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0)
-            np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
+            if column in state.kinds.models:
+                rows, kinds, amounts = charged_columns(state, rows)
+                amounts = np.where(kinds == column, amounts, 0)
+            else:
+                is_kind = columns["kinds"][rows] == column
+                amounts = np.where(is_kind, columns["amounts"][rows], 0).sum(axis=1)
+            np.add.at(totals, columns["quota"][rows], amounts)
             reservations = () if agent else state.reservations.by_id.values()
             for reservation in reservations:
                 if reservation.open and reservation.until_ms <= self._at_ms:
                     amount = dict(reservation.event.demand).get(state.kinds.names[column], 0)
+                    amount += undrawn_models(state, reservation).get(column, 0)
                     totals[state.quotas.row(reservation.event.agent_type)] += amount
         return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
 
@@ -178,7 +185,7 @@ def planned_charge(state: State, plan: PlannedStart) -> Charge:
     """Return the charge that a request will make at its planned start."""
     event = plan.event
     queued = state.queue.requests[plan.event.request_id].queued
-    parts = tuple(state.kinds.columns(event.total()).items())
+    parts = tuple(state.kinds.columns(charged_by_plan(state, event)).items())
     return Charge(
         queued.agent_type,
         queued.agent_id,

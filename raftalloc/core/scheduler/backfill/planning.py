@@ -46,6 +46,7 @@ from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
+    known_choices,
     known_options,
     options_within_quota,
     required_members,
@@ -340,7 +341,7 @@ def _blocking_quotas(state: State, queued: Queued) -> list[int]:
     """Return the blocking quota nearest to the leaf, for each option that has one."""
     path = list(state.quotas.chain(state.quotas.charged_row(queued.agent_type)))
     rows = []
-    for option, demand in known_options(state, queued):
+    for option, demand in known_choices(state, queued):
         members = required_members(state, option)
         charge = build_charge(option, demand, members, end_time_ms(state, option))
         blocking = [shortfall.row for shortfall in checks.find_shortfalls(state, charge)]
@@ -401,4 +402,5 @@ def build_planned_start_event(
         suppliers=tuple(suppliers),
         devices=tuple(devices),
         roles=queued.terms.roles,
+        gpu_models=queued.gpu_models if state.kinds.models else (),
     )

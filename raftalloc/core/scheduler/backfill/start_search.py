@@ -60,7 +60,7 @@ from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts, 
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
-    known_options,
+    known_choices,
     options_within_quota,
     place_members,
     required_members,
@@ -231,7 +231,7 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
 
         start_ms |--- hold_ms ---| expires_ms |--- duration ---| end_ms
     """
-    ((option, demand),) = known_options(state, start.option)
+    option, demand = _compile_choice(state, start.option)
     hold_ms = state.queue.hold_ms(pending)
     has_quota = any(options_within_quota(state, pending.queued))
     lacks_only_quota = not has_quota and _has_capacity_now(state, option, demand, start.members)
@@ -243,6 +243,11 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
         end_ms=start.end_ms + hold_ms if start.end_ms else 0,
         expires_ms=start.start_ms + hold_ms,
     )
+
+
+def _compile_choice(state: State, option: Queued) -> tuple[Queued, Demand]:
+    """Compile the option of a `Start` again. If it mixes GPU models, skip its narrower choices."""
+    return max(known_choices(state, option), key=lambda choice: choice[0] == option)
 
 
 def _has_capacity_now(state: State, option: Queued, demand: Demand, members: int) -> bool:
@@ -307,14 +312,14 @@ class _Search:
         """Return the earliest start of any option. The first listed wins a tie."""
         state = self._state
         # Without the rule `planned_quota`, only an option that has quota now can be planned.
-        list_options = known_options if state.rules.planned_quota else options_within_quota
+        list_options = known_choices if state.rules.planned_quota else options_within_quota
         options = list_options(state, self._queued)
         starts = (self._plan_option(option, demand) for option, demand in options)
         return min(filter(None, starts), key=lambda start: start.start_ms, default=None)
 
     def add_members(self, first: Start, members: int, until_ms: int) -> list[Placement]:
         """Place up to `members`, including those of `first`, where room appears soonest."""
-        ((option, demand),) = known_options(self._state, first.option)
+        option, demand = _compile_choice(self._state, first.option)
         demand = _best_fit(demand)
         placements = list(first.placements)
         for at_ms in self._sample_times(first.start_ms, until_ms):
@@ -352,7 +357,7 @@ class _Search:
         demand = self._adapt_demand(option_demand)
         # Remember a request that would not fit even after every known end. One with further `terms`,
         # such as topology rules or alternatives, may fail for other reasons, and is not remembered.
-        is_plain = self._queued.terms == NO_PLACEMENT_SPEC
+        is_plain = self._queued.terms == NO_PLACEMENT_SPEC and option == self._queued
         if is_plain and not self._fits_upper_bound(option, demand, _NEVER_MS):
             self._state.caches.unplannable[option.request_id] = None
             return None

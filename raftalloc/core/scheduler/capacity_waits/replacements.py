@@ -10,7 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import GPU, GPU_COLUMN
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest, decode_saved_request
+from raftalloc.core.quota.model_usage import allocation_models, charged_parts, limited_models
+from raftalloc.core.scheduler.model_choices import group_models
 from raftalloc.core.state.allocations.indexes import decode_labels
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.reservations.table import SERVING_STATES
@@ -44,7 +47,7 @@ def build_replacement_request(state: State, row: int) -> Replacement:
         demand=tuple(
             (state.kinds.names[kind], amount) for kind, amount, _ in allocations.parts(row)
         ),
-        gpu_models=saved.gpu_models,
+        gpu_models=_covered_models(state, row, saved.gpu_models),
         constraints=saved.constraints,
         duration_ms=ends_ms - state.now_ms if ends_ms else 0,
         lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
@@ -55,6 +58,22 @@ def build_replacement_request(state: State, row: int) -> Replacement:
         terms=replace(saved.terms, labels=labels) if labels else saved.terms,
         tenant=allocation_tenant(state, row),
     )
+
+
+def _covered_models(state: State, row: int, accepted: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the GPU models that a replacement can take without any further quota."""
+    agent_type = state.quotas.names[state.allocations.get(row, "quota")]
+    limited = limited_models(state, agent_type)
+    gpu = dict(charged_parts(state, row)).get(GPU_COLUMN, 0) if limited else 0
+    reservation = state.reservations.by_id.get(state.allocations.get(row, "reservation_id"))
+    if not gpu or (reservation and GPU in reservation.remaining):
+        return accepted  # A draw of reserved cards follows its reservation.
+    charged = allocation_models(state, row)
+    groups = group_models(state, limited, accepted)
+    covered = [key for key in groups if all(charged.get(column) == gpu for column in key)]
+    if len(covered) == len(groups):
+        return accepted
+    return tuple(model for key in covered for model in groups[key]) or accepted
 
 
 def load_saved_request(state: State, row: int) -> SavedRequest:

@@ -19,6 +19,7 @@ constraints and GPU models, and drops the others. `eligible_mask` combines a nod
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence
 
 import numpy as np
@@ -98,6 +99,7 @@ class Fleet:
         self.is_elastic = np.zeros(rows, np.bool_)
         self.serial = np.zeros(rows, np.int64)
         self.totals = [0] * KINDS_MAX
+        self.models = Counter[str]()  # The number of installed GPUs of each model.
         self.version = 0
         self._lenient_matching = False
         self._matches_ids = False
@@ -416,6 +418,7 @@ class Fleet:
         self.device_free[:rows] = has_device * DEVICE_UNITS
         for row in occupied:
             self._index_taints(row)
+            self.models.update(self._registration(row).devices)
 
     def ensure_device_columns(self, devices: int) -> None:
         """Widen the GPU arrays to at least `devices` columns."""
@@ -491,6 +494,11 @@ class Fleet:
         for kind, amount in enumerate(self.matrix.capacity[row].tolist()):
             if amount:
                 self.totals[kind] += sign * amount
+        event = self.registered[row]
+        for model in event.devices if event else ():
+            self.models[model] += sign
+            if not self.models[model]:
+                del self.models[model]
 
     def _update_device_free(self, row: int) -> None:
         """Recompute a row's free GPU units. They are negative on a removed GPU that is still in use."""

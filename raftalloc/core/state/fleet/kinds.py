@@ -3,37 +3,70 @@
 The nine base kinds always have columns. A subtype, such as `disk.nvme`, permanently takes the next
 column, up to `KINDS_MAX`, when a node, provider or quota first names it. A custom kind, such as
 `browser`, does so when it is first offered, which also fixes whether nodes or providers supply it.
+A model kind, such as `gpu:a100`, has a column for the quotas' sake, in which no node has capacity.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from raftalloc.core.model.gpu_models import MODEL_PREFIX, covers, is_model_kind
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, kind_scope
+
+_COVERING_MAX = 1024
 
 
 class Kinds:
-    """A two-way mapping between kind names and columns. `scopes` has the scope of each column."""
+    """A two-way mapping between kind names and columns.
 
-    __slots__ = ("_columns", "custom_on_providers", "names", "scopes")
+    Attributes:
+        scopes: The scope of each column.
+        models: The GPU model that each model kind names, by column.
+    """
+
+    __slots__ = ("_columns", "_covering", "custom_on_providers", "models", "names", "scopes")
 
     def __init__(
         self, names: Sequence[str] = BASE_KINDS, custom_on_providers: Sequence[str] = ()
     ) -> None:
         self.custom_on_providers = list(custom_on_providers)
         self.names = list(names)
+        self._index()
+
+    def _index(self) -> None:
         self._columns = {name: column for column, name in enumerate(self.names)}
         self.scopes = tuple(map(self.scope, self.names))
+        self.models = {
+            column: name.removeprefix(MODEL_PREFIX)
+            for column, name in enumerate(self.names)
+            if is_model_kind(name)
+        }
+        self._covering: dict[tuple[str, ...], tuple[int, ...]] = {}
 
     def define(self, kind: str, *, provider: bool = False) -> int:
         """Assign the next column to a new kind and return it."""
         assert kind not in self._columns, "kind is already defined"
-        self._columns[kind] = len(self.names)
         self.names.append(kind)
         if provider:
             self.custom_on_providers.append(kind)
-        self.scopes += (self.scope(kind),)
+        self._index()
         return len(self.names) - 1
+
+    def model_columns(self, *models: str) -> tuple[int, ...]:
+        """Return the columns of the model kinds that cover any of these models of cards."""
+        if models not in self._covering:
+            if len(self._covering) >= _COVERING_MAX:
+                self._covering.clear()
+            self._covering[models] = tuple(
+                column
+                for column, name in self.models.items()
+                if any(covers(name, model) for model in models)
+            )
+        return self._covering[models]
+
+    def supplied_columns(self) -> list[int]:
+        """Return the columns other than model kinds, which only repeat a part of `gpu`."""
+        return [column for column in range(len(self.names)) if column not in self.models]
 
     def scope(self, kind: str) -> int:
         """Return `NODE` or `PROVIDER`."""

@@ -24,6 +24,8 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 
 FOREVER_MS: Final = (1 << 63) - 1
+QUOTA_ONLY: Final = -2
+"""The `row` of a model kind's booking, which takes quota but no supplier's capacity."""
 
 
 class Booking(NamedTuple):
@@ -125,8 +127,8 @@ class Bookings:
         """Replace a reservation's bookings, in amortized constant time."""
         old_entries = self._entries.pop(reservation_id, [])
         if (
-            any(booking.row < 0 for booking in bookings)
-            or (self.columns.row[old_entries] < 0).any()
+            any(booking.row == -1 for booking in bookings)
+            or (self.columns.row[old_entries] == -1).any()
         ):
             self.awaited_rows = None
         affected_quotas = (

@@ -67,6 +67,12 @@ class Restrictions:
         free = self.free_capacity.get(node)
         return free is None or all(free[kind] >= amount for kind, amount in amounts.items())
 
+    def lacking_quota(self, allocation_id: int) -> set[str]:
+        """Return the nodes with a limited GPU model that an allocation is not charged for."""
+        models = self._response.gpu_models
+        uncharged = (model for model in models if allocation_id not in model.allocation_ids)
+        return {node for model in uncharged for node in model.node_ids}
+
     @cached_property
     def closed_pools(self) -> list[str]:
         """The pool labels that only closed nodes have. Excluding these covers future nodes too."""

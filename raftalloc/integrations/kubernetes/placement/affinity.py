@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.model import membership, naming
 from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED, REQUIRED
 from raftalloc.integrations.kubernetes.placement.demand import requirements
@@ -141,7 +142,10 @@ class AffinityBuilder:
         )
         if not is_displaced:
             usable.add(granted_node)
-        return restrictions, (restrictions.closed | limited) - usable
+        excluded = (restrictions.closed | limited) - usable
+        if GPU in pod.resources:
+            excluded |= restrictions.lacking_quota(allocation.id) - {granted_node}
+        return restrictions, excluded
 
     async def _await_usable_nodes(
         self, pod: Pod, allocation: Allocation

@@ -23,6 +23,7 @@ from raftalloc.core.placement.lookahead import free_until
 from raftalloc.core.placement.pools import growth_left, node_templates
 from raftalloc.core.scheduler.capacity_waits.replacements import Replacement
 from raftalloc.core.scheduler.feasibility import compile_options, quota_blocker
+from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.pools.nodes import template_serves
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
@@ -87,7 +88,7 @@ def _may_run_without_end(
     for placement in placements:
         # This member's own demand, as a gang's members may differ. The count of 1 is not used.
         role, _ = demand.by_role(1)[placement.role]
-        for column, amount in role.parts:
+        for column, amount in role.supplied_parts:
             uses[column, placement.suppliers[column]] += amount
     for (column, row), amount in work.counted(uses.items(), 5):
         if state.waits.on_supplier(state.fleet.ids[row]):
@@ -99,7 +100,9 @@ def _may_run_without_end(
                 return False
     if isinstance(queued, Replacement):
         return True  # A migration needs no quota: the original allocation bears the charge.
-    return not quota_blocker(state, queued, demand, len(placements))
+    choices = (choice for _, choice in split_by_model(state, queued, demand))
+    placed = next((each for each in choices if each.models == placements[0].models), demand)
+    return not quota_blocker(state, queued, placed, len(placements))
 
 
 def _can_get_nodes(state: State, leaving: list[Reservation]) -> bool:

@@ -13,6 +13,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import Reserve
+from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.reservations import agent_usage_of, charged_at
 from raftalloc.core.placement.timeline import allocations_released_by
@@ -26,7 +27,7 @@ from raftalloc.core.state.root import State
 
 def check_window_quota(
     state: State,
-    command: Reserve,
+    command: Reserve | ReservationMade,
     tenant: str,
     parts: tuple[tuple[int, int], ...],
     window: tuple[int, int],
@@ -90,7 +91,7 @@ def _peak_booked(
 
 def _agent_usage_change(
     state: State,
-    command: Reserve,
+    command: Reserve | ReservationMade,
     tenant: str,
     column: int,
     window: tuple[int, int],

@@ -27,15 +27,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass
-from functools import cache, partial
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import cache, cached_property, partial
 
 import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import ALL_NODES, Reserve
-from raftalloc.core.model.quantities import DEVICE_UNITS, Vector
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import (
@@ -59,6 +60,7 @@ from raftalloc.core.placement.windows import improving_runs, possible_starts
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.capacity_waits.waits import Slot, expected_to_end
 from raftalloc.core.scheduler.grants import check_agent_type
+from raftalloc.core.scheduler.model_choices import model_choices, narrow, placed_models
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
     unsatisfiable_rejection,
@@ -122,6 +124,29 @@ class Planner:
 
         `may_grow` allows nodes that the elastic pool has yet to add.
         """
+        plan = self._plan(start_ms, end_ms, may_grow=may_grow)
+        if isinstance(plan, Rejection) and plan.code == rejections.QUOTA_EXCEEDED:
+            # The best cards may be of a model whose quota is used up.
+            others = (each._plan(start_ms, end_ms, may_grow=may_grow) for each in self._by_model)
+            return next((other for other in others if isinstance(other, Plan)), plan)
+        return plan
+
+    @cached_property
+    def _by_model(self) -> list[Planner]:
+        """A planner for each choice of GPU models."""
+        command = self._command
+        if command.nodes == ALL_NODES or (command.demand and not self._demand.gpu):
+            return []
+        choices = model_choices(self._state, command.agent_type, command.gpu_models, may_mix=False)
+        planners = []
+        for models in choices:
+            planner = copy(self)
+            planner._command = replace(command, gpu_models=models)
+            planner._demand = replace(self._demand, models=models)
+            planners.append(planner)
+        return planners
+
+    def _plan(self, start_ms: int, end_ms: int, *, may_grow: bool) -> Plan | Rejection:
         state = self._state
         command = self._command
         if not end_ms:
@@ -143,8 +168,10 @@ class Planner:
                 occupied = self._occupied_rows(tentative_slots, start_ms, end_ms)
         if len(slots) < self._node_count:
             return self.check_satisfiable() or self._shortage(len(slots))
-        if not command.demand:  # The size of whole nodes is known only now.
-            rejection = self._check_quota([resources for resources, _ in slots], start_ms, end_ms)
+        # The size of whole nodes, and the models of the cards, are known only now.
+        if not command.demand or state.kinds.models:
+            demands = [resources for resources, _ in slots] + [self._model_amounts(slots)]
+            rejection = self._check_quota(demands, start_ms, end_ms)
         return rejection or Plan(start_ms, end_ms, slots, occupied)
 
     def earliest(self, from_ms: int) -> Plan | Rejection:
@@ -187,7 +214,9 @@ class Planner:
         if isinstance(first, Plan):
             return first
         # Whole nodes that are too large for the quota now may be replaced by smaller ones later.
-        may_shrink = not command.demand and first.code == rejections.QUOTA_EXCEEDED
+        # Likewise, cards of a forbidden model may be replaced by others.
+        may_change = not command.demand or self._by_model
+        may_shrink = may_change and first.code == rejections.QUOTA_EXCEEDED
         if not (may_shrink or rejections.may_fit_later(first)):
             return first
 
@@ -231,8 +260,15 @@ class Planner:
 
     def check_quota_limits(self) -> Rejection | None:
         """Return a rejection if the reservation exceeds a limit even without other usage."""
+        choices = [
+            narrow(self._state, self._demand, each._demand.models) for each in self._by_model
+        ]
+        failures = [self._check_limits(demand) for demand in choices or [self._demand]]
+        return failures[0] if all(failures) else None
+
+    def _check_limits(self, demand: Demand) -> Rejection | None:
         parts = tuple(
-            (kind, min(amount * self._node_count, NO_LIMIT)) for kind, amount in self._demand.parts
+            (kind, min(amount * self._node_count, NO_LIMIT)) for kind, amount in demand.parts
         )
         charge = checks.Charge(
             self._command.agent_type,
@@ -272,6 +308,15 @@ class Planner:
             self._series.during(start_ms, end_ms),
         )
         return rejection or self._plans_ahead.check_quota(parts, start_ms, end_ms)
+
+    def _model_amounts(self, slots: list[Slot]) -> Vector:
+        """Return what slots count against model kinds. A node yet to be added has its template's cards."""
+        state = self._state
+        amounts = placed_models(state, (placement for _, placement in slots))
+        if pool := state.pools.by_name.get(self._command.pool):
+            awaited = sum(dict(each).get(GPU, 0) for each, at in slots if at.node < 0)
+            amounts.update(dict.fromkeys(state.kinds.model_columns(*pool.devices), awaited))
+        return state.kinds.vector(amounts)
 
     def _count_suited(self, mask: Mask) -> int:
         """Count the nodes in `mask` that are large enough."""

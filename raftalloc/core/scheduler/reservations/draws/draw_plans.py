@@ -20,8 +20,9 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import COST
-from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quantities import GPU, Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
@@ -30,6 +31,7 @@ from raftalloc.core.placement.pipeline import place
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import compile_pending
+from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.draws import from_reservation
@@ -116,9 +118,17 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         )
         ids = ids if isinstance(roomier_ids, Rejection) else roomier_ids
     payer = group.first.event.agent_type
-    rejection = check_bypassed_quotas(state, payer, unreserved_request)
-    rejection = rejection or _check_quota(state, group.first, queued, unreserved)
-    return rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), unreserved)
+    if rejection := check_bypassed_quotas(state, payer, unreserved_request):
+        return rejection
+    choices = split_by_model(state, replace(unreserved_request, agent_type=payer), unreserved)
+    failures = []
+    for extra in [choice for _, choice in choices] or [unreserved]:
+        rejection = _check_quota(state, group.first, queued, extra)
+        plan = rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
+        if isinstance(plan, DrawPlan):
+            return plan
+        failures.append(plan)
+    return next((each for each in failures if each.code == rejections.QUOTA_EXCEEDED), failures[0])
 
 
 def _room(state: State, demand: Demand) -> Column:
@@ -143,12 +153,11 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
             continue  # Its limits may be exceeded anyway.
         # A kind is rejected if any limit or budget covers it. A `COST` budget covers all kinds.
         budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
+        limited = [state.kinds.names[column] for column in quotas.effective_limits(row)]
+        limited += dict(spec.borrowing + spec.agent_limits)
+        covered = [GPU if is_model_kind(kind) else kind for kind in limited] + budgeted
         for kind, _ in unreserved.demand:
-            if (
-                state.kinds.column(kind) in quotas.effective_limits(row)
-                or kind in (*dict(spec.borrowing + spec.agent_limits), *budgeted)
-                or COST in budgeted
-            ):
+            if kind in covered or COST in budgeted:
                 return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
     return None
 

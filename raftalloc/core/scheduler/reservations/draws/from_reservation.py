@@ -384,13 +384,15 @@ def _check_agent_limits(
     is_owner = agent_of(state, queued).owns(state, booking.agent_id, booking.agent_type)
     if is_owner or not (booking.shared_with or state.templates.name(booking.template_id)):
         return None
+    # The cards are chosen later, so count them against every reserved model.
+    models = state.booked_models(reservation) if demand.gpu and booking.devices else ()
     # A per-agent limit also counts the agent's upcoming reservations of a higher priority than the
     # charge, which would preempt it (`checks.booked_during`). None preempts a draw, so pass `CRITICAL`,
     # for which none is counted.
     charge = checks.Charge(
         queued.agent_type,
         queued.agent_id,
-        demand.parts,
+        demand.parts + tuple((column, demand.gpu) for column in models),
         queued.count,
         until_ms=0,
         priority=CRITICAL,

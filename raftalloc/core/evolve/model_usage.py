@@ -1,0 +1,60 @@
+"""Keep the quotas' usage of model kinds, such as `gpu:a100`, equal to the cards that are held."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from raftalloc.core import work
+from raftalloc.core.evolve import invalidation
+from raftalloc.core.quota.model_usage import allocation_models, has_gpus, undrawn_models
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.state.root import State
+
+
+def charge_models(state: State, row: int, sign: int) -> None:
+    """Charge (+1) or refund (-1) an allocation's cards to its quota and agent."""
+    get = state.allocations.get
+    text = state.strings.text
+    amounts = {column: sign * amount for column, amount in allocation_models(state, row).items()}
+    for column, amount in amounts.items():
+        state.quotas.change(get(row, "quota"), column, used=amount)
+    if amounts and state.quotas.agent_usage.active:
+        agent = text(get(row, "agent")), text(get(row, "agent_type"))
+        state.quotas.agent_usage.change(*agent, get(row, "quota"), amounts)
+
+
+def hold_models(state: State, reservation: Reservation, sign: int) -> None:
+    """Charge (+1) or refund (-1) a reservation's undrawn cards to its quota and agent."""
+    event = reservation.event
+    quota = state.quotas.row(event.agent_type)
+    amounts = {
+        column: sign * amount for column, amount in undrawn_models(state, reservation).items()
+    }
+    for column, amount in amounts.items():
+        state.quotas.change(quota, column, held=amount)
+    if amounts and state.quotas.agent_usage.active:
+        state.quotas.agent_usage.change(event.agent_id, event.agent_type, quota, amounts)
+
+
+@contextmanager
+def recharging_models(
+    state: State, rows: Column, reservations: Sequence[Reservation]
+) -> Iterator[None]:
+    """Recount allocation rows and reservations, whose cards the block puts under other model kinds."""
+    charged = state.charged_rows(rows[has_gpus(state, rows)]).tolist()
+
+    def charge(sign: int) -> None:
+        for row in work.counted(charged, 30):
+            charge_models(state, row, sign)
+        for reservation in work.counted(reservations, 30):
+            hold_models(state, reservation, sign)
+
+    charge(-1)
+    yield
+    charge(+1)
+    for reservation in work.counted(reservations, 30):
+        state.reservations.update_bookings(reservation)
+    state.quotas.needs_overrun_check = True
+    invalidation.wake_all(state)
