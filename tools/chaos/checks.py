@@ -2,6 +2,32 @@
 
 The log is the order of the writes, so linearizability needs no search: each call must take effect after everything
 that was acknowledged before it began, and each read must equal the model at its index.
+
+The checks, with the planted bugs that must fail them:
+
+- `lost`: An acknowledged write is in the log, after that index and no later than its response says. Bug:
+  `release-forgotten`; `no-sync` with `power`.
+- `duplicated`: No command runs twice, no job gets extra grants, and fencing tokens increase.
+- `over_capacity`: No grant or growth overcommits a node, device, provider or quota.
+- `stale_read`, `wrong_read`: A read is at or after that index, and equals the model at its own index. Bug:
+  `local-reads`.
+- `watch`: A watch delivers exactly the matching events, in order, and none behind its reported progress. Bug:
+  `events-dropped`.
+- `over_rate_limit`: No interval `W` on the clients' clock admits more than `burst + rate * (W + 0.1 s)`. Bug:
+  `fast-refill`.
+- `guarantee`: A reservation is open throughout its window, keeps its capacity and refuses no draw that fits.
+  Bug: `reservation-broken`.
+- `isolation`: No grant, growth or reservation lands in a pool that is closed to its tenant. Bug:
+  `pools-open`.
+- `rollups`: Each replica's grant counts and allocated totals equal the model exactly, by tenant and kind.
+  Bug: `rollups-late`.
+- `access`: A token fails outside its scope and after its revocation. Bug: `tokens-ignored`.
+- `time`: Cluster time stays within two minutes of real time. Bug: `wall-clock` with `clock`.
+- `disagreement`, `digests`, `invariants`: Replicas store identical blocks without gaps, and have equal,
+  consistent states.
+- `liveness`, `start`: Writes resume within 60 s, replicas catch up within 90 s, and only the fault's victims
+  exit.
+- `error`: No call fails in a way that a fault cannot explain, such as a denial of a permitted request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The results of a run. The JSON keys are documented in docs/internals/chaos.md."""
+"""The results of a run. docs/internals/chaos.md defines the figures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""All clients of a chaos run: their principals, their tasks and the order in which they start."""
+"""All clients of a chaos run: their principals, their tasks and the order in which they start.
+
+- Agents (`--agents`, default 40; 10 in a soak): The demo's jobs, under a principal that is bound to their
+  quota.
+- Probes: 20 small allocations a second, with up to 40 in flight.
+- Readers: Linearizable reads, sent straight to each replica.
+- Watchers: All events, one agent's, two event types, and a tenant's own grants.
+- Two rate limiters: As many calls as a shared limit admits.
+- Scenarios (`tools/chaos/scenarios.py`): Resizing, migration, preemption, batches, streams, gangs, every kind
+  of reservation, pool moves, autoscaling, node maintenance, budgets, permits, tokens, the audit trail,
+  analytics, past states and simulations.
+
+Every scenario must complete at least once.
+"""
 
 from __future__ import annotations
 

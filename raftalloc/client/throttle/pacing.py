@@ -1,4 +1,13 @@
-"""Limit how often a limiter draws, since every draw is a replicated command."""
+"""Limit how often a limiter draws, since every draw is a replicated command.
+
+Spent tokens take up room in a bucket until they are reported, so late reports lose refill. Each draw returns
+`refill_ms`, the shortest time in which one of the caller's buckets fills. A limiter spaces its draws by an
+eighth of that, within 10 to 125 ms. It reports use within two spacings and draws ahead for four.
+
+If the buckets take over a second to fill, a call of under a sixteenth of the burst is reported later: within
+a quarter of that time, 4 s after its admission, and 1.5 s after its end. An agent that makes one short call
+after another thus sends one draw per call.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Check that no interval admits more than `burst + rate * W`."""
+"""Check that no interval admits more than `burst + rate * W`.
+
+Two clients share a rate limit through the production limiter. They crash, and their draws and replies are
+delayed or lost. Both must admit a call within 15 seconds of recovery. The check assumes what the bound does:
+
+- Calls cost no more than their estimates.
+- `W` is cluster time. A fallback share is checked on the clients' clock.
+- If cluster time jumps by a hold's lifetime, calls are not counted while earlier grants can be spent.
+
+The bound is not checked after a bit flip.
+"""
 
 from __future__ import annotations
 
