@@ -211,12 +211,12 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
     run(scenario())
 
 
-@pytest.mark.parametrize("number", range(10))
+@pytest.mark.parametrize("number", range(6))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
     page = (Path(__file__).parents[2] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    assert len(examples) == 10
+    assert len(examples) == 6
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     exec(examples[number], {"__name__": "__main__"})

@@ -2,6 +2,9 @@
 
 A throttled node acts like a full one: it still counts as a topology domain, and a request that
 needs it must wait but is not unsatisfiable. Reservations and draws from them are exempt.
+
+Backfill and preemption plan no start on such a node. Migrations move work off it but not onto it,
+and a resize there may only shrink.
 """
 
 from __future__ import annotations

@@ -44,7 +44,9 @@ class Report:
     `lost`, `duplicated` and `over_capacity` count distinct violations across replicas.
     `over_rate_limit` counts the model calls that took some interval above the rate limit.
     `failover_ms` is the client-observed time from SIGKILL to the first response to a later request,
-    or None if there was none.
+    or None if there was none. Throughput and latency include the failover. `outcomes` counts
+    `abandoned` leases, durations that `ran_out`, `late` or `unanswered` calls, and the model calls
+    that were `admitted` or `throttled`. `faults` lists the failed checks, with replica and index.
     """
 
     acknowledged: int

@@ -5,6 +5,14 @@ request, and bursts, grace periods and soft enforcement relax only a quota's own
 
 The leader reviews a command to explain a denial. From rules 3, the state machine reviews it again,
 because commands in flight may have changed the tree.
+
+The other settings could enlarge the subtree's rights, so:
+
+- A new nominal quota comes out of the parent's. One that an unscoped administrator set can only be moved.
+- A lending limit cannot reduce what the subtree lends to other tenants.
+- A per-agent limit is at most the inherited one. A higher one that is already set can be kept or lowered.
+- Directly under `default`, a weight cannot be raised above 1.
+- A quota cannot move between two scopes, or be deleted with pending requests, reservations or delegations.
 """
 
 from __future__ import annotations
