@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api import multiplex as multiplex_api
-from raftalloc.config import document, source
+from raftalloc.config import document, source, syntax, yaml_reader
 from raftalloc.core.decide import nodes
 from raftalloc.core.model import (
     access,
@@ -31,6 +31,7 @@ from raftalloc.server.convert import node_columns, placement, request_cache, req
 from raftalloc.server.convert import pools as pool_requests
 from raftalloc.server.convert import whatif as whatif_requests
 from raftalloc.server.transport import dispatch, grpc_server, multiplex
+from raftalloc.server.wiring import bootstrap
 from raftalloc.service.reads import past_states, whatif
 from raftalloc.service.watch import subscriptions
 from raftalloc.values import settings
@@ -136,6 +137,9 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
     "Configuration": {
         "File size, in MiB": document.FILE_BYTES_MAX // MIB,
         "Files, with included ones": source.FILES_MAX,
+        "Levels of nesting": syntax.DEPTH_MAX,
+        "Values in a YAML file, counting each use of an alias": yaml_reader.VALUES_MAX,
+        "Nodes and providers of a new cluster": bootstrap.NODES_MAX,
     },
 }
 
