@@ -9,6 +9,7 @@ from raftalloc.config import document, source, syntax, yaml_reader
 from raftalloc.core.decide import nodes
 from raftalloc.core.model import (
     access,
+    adjustments,
     commands,
     costs,
     placement_spec,
@@ -83,6 +84,8 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Warnings per budget": quota_spec.WARNINGS_MAX,
         "Workflows with their own budget": budgets.WORKFLOWS_MAX,
         "Budget delegations": delegations.DELEGATIONS_MAX,
+        "Adjustment rules": adjustments.RULES_MAX,
+        "Adjustment rules per quota": adjustments.RULES_PER_QUOTA_MAX,
         "Rate limits": throttle.LIMITS_MAX,
         "Resource prices": costs.PRICES_MAX,
         "Token prices": costs.TOKEN_PRICES_MAX,
@@ -142,7 +145,6 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Nodes and providers of a new cluster": bootstrap.NODES_MAX,
     },
 }
-
 
 def limits_page() -> Iterator[str]:
     """Yield the reference of fixed limits."""
