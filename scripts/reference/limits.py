@@ -146,6 +146,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
     },
 }
 
+
 def limits_page() -> Iterator[str]:
     """Yield the reference of fixed limits."""
     yield "# Limits"

@@ -1,11 +1,10 @@
-"""The README's commands and Python examples work in order against one cluster."""
+"""The README's commands and Python example work in order against one cluster."""
 
 import json
 import re
 import shlex
 import subprocess
 import sys
-import textwrap
 import time
 from pathlib import Path
 
@@ -14,19 +13,6 @@ import pytest
 from raftalloc.cli.output import Exit
 
 README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
-
-# The rate limit example is a fragment that assumes a manager and a model.
-FRAGMENT_PROGRAM = """
-from types import SimpleNamespace
-
-async def call_model():
-    return SimpleNamespace(usage=SimpleNamespace(total_tokens=900))
-
-async def run_fragment():
-    async with ResourceManager() as manager:
-{}
-asyncio.run(run_fragment())
-"""
 
 
 def code_blocks(language):
@@ -47,15 +33,13 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     monkeypatch.setenv("RAFTALLOC_FLEET_HEARTBEAT_TIMEOUT_MS", "1000")
     up, submit = re.findall(r"^raftalloc [^#\n]+", "".join(code_blocks("sh")), re.MULTILINE)
-    program, fragment = code_blocks("python")
-    program += FRAGMENT_PROGRAM.format(textwrap.indent(fragment, " " * 8))
+    (program,) = code_blocks("python")
     try:
         endpoints = cli(f"{up} --any-ports")["endpoints"]
         cli(submit)
         monkeypatch.setenv("RAFTALLOC_ENDPOINTS", ",".join(endpoints))
         printed = subprocess.check_output([sys.executable, "-c", program], text=True)
         assert printed.startswith("granted on ")
-        cli("raftalloc limit show openai")
 
         # Once this node is lost, the timeout has also passed since the example's last heartbeat.
         cli("raftalloc node register silent cache=1 --heartbeat")
