@@ -28,6 +28,7 @@ from raftalloc.memory import keep_freed_memory, pace_garbage_collection, refreez
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.http import HttpServer
+from raftalloc.server.transport.wakeups import merge_grpc_wakeups
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
@@ -109,6 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 async def serve(config: Config, replica: Replica, directory: str, ports: Ports) -> None:
     """Serve until SIGTERM or SIGINT. Raises ConfigError or DataDirectoryError."""
+    merge_grpc_wakeups(asyncio.get_running_loop())
     stop = asyncio.Event()
     _install_signal_handlers(stop)
     if not await _wait_for_dns(config, replica, stop):
