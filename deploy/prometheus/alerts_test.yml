@@ -123,6 +123,25 @@ tests:
               summary: raftalloc-a held at least 5 elections in 15 minutes.
               runbook: docs/guides/runbook.md#raftallocfrequentelections
 
+  - name: RaftallocLeaderNearCapacity
+    interval: 1m
+    input_series:
+      - {series: 'process_cpu_seconds_total{job="raftalloc-a",instance="n1"}', values: 0+54x30}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-a",instance="n1"}', values: 1+0x30}
+      - {series: 'process_cpu_seconds_total{job="raftalloc-b",instance="n1"}', values: 0+45x30}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n1"}', values: 1+0x30}
+      - {series: 'process_cpu_seconds_total{job="raftalloc-b",instance="n2"}', values: 0+60x30}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n2"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: RaftallocLeaderNearCapacity, eval_time: 15m, exp_alerts: []}
+      - alertname: RaftallocLeaderNearCapacity
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: The leader of raftalloc-a uses 90% of the one core that it can use.
+              runbook: docs/guides/runbook.md#raftallocleadernearcapacity
+
   - name: RaftallocLoadShedding
     interval: 1m
     input_series:
