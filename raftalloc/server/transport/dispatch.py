@@ -1,7 +1,7 @@
 """Dispatch API calls, whether they arrive as bytes over gRPC or as in-process messages.
 
-interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> gate ->
-authorize -> reject unknown fields -> servicer -> redact
+interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> admission ->
+gate -> authorize -> reject unknown fields -> servicer -> redact
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from google.protobuf.message import Message
 
 from raftalloc.api import multiplex, unparsed
-from raftalloc.api.ranks import ESSENTIAL, MEDIUM
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, MEDIUM
+from raftalloc.api.v1 import allocator_pb2, throttle_pb2
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -29,7 +29,17 @@ from raftalloc.errors import (
 )
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
-from raftalloc.server.rpc import HOP, READ, STREAM, TARGET, Call, Route, Rpc, parse_message
+from raftalloc.server.rpc import (
+    BULK_BYTES_MIN,
+    HOP,
+    READ,
+    STREAM,
+    TARGET,
+    Call,
+    Route,
+    Rpc,
+    parse_message,
+)
 from raftalloc.server.status import LEADER
 from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
@@ -42,6 +52,7 @@ if TYPE_CHECKING:
     from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.servicers.historical import HistoricalReads
+    from raftalloc.server.transport.admission import Admission
     from raftalloc.server.transport.forward import Forwarder
     from raftalloc.server.transport.interceptors import CallInterceptor
     from raftalloc.server.transport.long_polls import LongPolls
@@ -80,6 +91,7 @@ class Dispatcher:
         historical: HistoricalReads,
         authorizer: Authorizer,
         auditor: CallAuditor,
+        admission: Admission,
         bulk_turns: BulkTurns,
         long_polls: LongPolls,
         closed_reason: Callable[[], str] = str,
@@ -93,6 +105,7 @@ class Dispatcher:
         self._historical = historical
         self._authorizer = authorizer
         self._auditor = auditor
+        self._admission = admission
         self.bulk_turns = bulk_turns
         self.long_polls = long_polls
         self.turnstile = Turnstile()
@@ -238,7 +251,13 @@ class Dispatcher:
             return encoded
         if request is None:
             request = parse_message(rpc.request_type, data)
-        response = await self._handle_locally(rpc, request, call)
+        handle = partial(self._handle_locally, rpc, request, call)
+        rank = _rank_for_admission(rpc, request, len(data), call)
+        if rank is None:
+            response = await handle()
+        else:
+            assert call.timeout_seconds is not None, "the interceptor sets a timeout"
+            response = await self._admission.run(rank, call.timeout_seconds, handle)
         return response.SerializeToString()
 
     async def _handle_locally(self, rpc: Rpc, request: Message, call: Call) -> Message:
@@ -378,6 +397,22 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     if isinstance(request, bytes):
         request = parse_message(rpc.request_type, request)
     return rank_unparsed(request)
+
+
+def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> int | None:
+    """Return the rank at which a write waits for admission, or None if the call starts at once.
+
+    Large batches take their own turns, and the messages of a stream must stay in order.
+    """
+    if rpc.audit != "write" or size > BULK_BYTES_MIN or STREAM in call.metadata:
+        return None
+    if isinstance(request, throttle_pb2.AcquireRequest) and request.wait_ms:
+        return None  # It would keep its slot while it waits for a rate limit.
+    # Releases start pending requests, so they can saturate the leader by themselves.
+    if isinstance(request, allocator_pb2.ReleaseRequest):
+        return ESSENTIAL
+    rank = rank_unparsed(request)
+    return rank if rank < CRITICAL else None
 
 
 async def _without_unknown_fields(requests: AsyncIterator[Message]) -> AsyncIterator[Message]:

@@ -43,6 +43,7 @@ from raftalloc.server.servicers.throttle import ThrottleServicer
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.setup.quotas import quota_defaults
+from raftalloc.server.transport.admission import Admission
 from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
@@ -354,6 +355,7 @@ def _build_dispatcher(
         leadership=components.leadership,
         forwarder=forwarder,
         auditor=components.audit.auditor,
+        admission=Admission(ports.clock, metrics.record_shed),
         bulk_turns=components.proposer.bulk_turns,
         long_polls=long_polls,
         closed_reason=closed_reason,

@@ -1,0 +1,104 @@
+"""Admit small writes by priority, so that a saturated leader stays responsive.
+
+The event loop serves the calls that it has started in no useful order, so every call is as slow as
+the work in progress is large. Only `ACTIVE_MAX` writes are therefore in progress at a time. The rest
+wait here by rank, at no cost, while urgent calls and renewals go straight through.
+
+A fixed window would leave the leader idle when its disk or its followers are slow. A timer therefore
+admits further calls. It fires at most once per loop iteration, so it adds few to a busy loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftalloc.api.ranks import ESSENTIAL
+from raftalloc.errors import Overloaded
+from raftalloc.service.leader.backlog import RANK_NAMES
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftalloc.ports import Clock, Timer
+
+Result = TypeVar("Result")
+
+ACTIVE_MAX: Final = 32
+EXTRA_CALL_SECONDS: Final = 0.001
+WAIT_SHARE: Final = 0.8
+"""The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
+RETRY_AFTER_SECONDS: Final = 1.0
+
+
+class Admission:
+    """A concurrency limit with one FIFO lane per rank."""
+
+    def __init__(self, clock: Clock, on_shed: Callable[[str], None]) -> None:
+        """`on_shed` receives the name of each shed call's rank."""
+        self._clock = clock
+        self._on_shed = on_shed
+        self._active = 0
+        self._lanes: dict[int, OrderedDict[asyncio.Future[None], None]] = {
+            rank: OrderedDict() for rank in sorted(RANK_NAMES, reverse=True)
+        }
+        self._timer: Timer | None = None
+
+    async def run(
+        self, rank: int, timeout_seconds: float, start: Callable[[], Awaitable[Result]]
+    ) -> Result:
+        """Await a call in its turn. Raises Overloaded if new work would start too late."""
+        if self._active < ACTIVE_MAX:
+            self._active += 1
+        else:
+            await self._wait(rank, timeout_seconds * WAIT_SHARE)
+        try:
+            return await start()
+        finally:
+            self._leave()
+
+    async def _wait(self, rank: int, seconds: float) -> None:
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._lanes[rank][turn] = None
+        if self._timer is None:
+            self._timer = self._clock.call_later(EXTRA_CALL_SECONDS, self._admit_extra)
+        try:
+            async with asyncio.timeout(None if rank == ESSENTIAL else seconds):
+                await turn
+        except (asyncio.CancelledError, TimeoutError) as error:
+            self._lanes[rank].pop(turn, None)
+            if not turn.cancelled():  # It was admitted in the same iteration.
+                self._leave()
+            if isinstance(error, TimeoutError):
+                raise self._shed(rank, seconds) from None
+            raise
+
+    def _shed(self, rank: int, seconds: float) -> Overloaded:
+        self._on_shed(RANK_NAMES[rank])
+        return Overloaded(
+            f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
+            f"{seconds:.2g} s; try again in {RETRY_AFTER_SECONDS:.0f} s",
+            retry_after=RETRY_AFTER_SECONDS,
+        )
+
+    def _leave(self) -> None:
+        self._active -= 1
+        if self._active < ACTIVE_MAX:
+            self._admit_next()
+
+    def _admit_extra(self) -> None:
+        self._timer = None
+        if self._admit_next():
+            self._timer = self._clock.call_later(EXTRA_CALL_SECONDS, self._admit_extra)
+
+    def _admit_next(self) -> bool:
+        """Start the most urgent call, and return whether there was one."""
+        for lane in self._lanes.values():
+            while lane:
+                turn, _ = lane.popitem(last=False)
+                if not turn.cancelled():
+                    turn.set_result(None)
+                    self._active += 1
+                    return True
+        return False

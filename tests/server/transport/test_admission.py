@@ -1,0 +1,165 @@
+"""A saturated leader starts small writes by priority."""
+
+import asyncio
+
+import pytest
+
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
+from raftalloc.api.v1 import allocator_pb2, notices_pb2, usage_pb2
+from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.errors import Overloaded
+from raftalloc.server.rpc import Call
+from raftalloc.server.transport import admission
+from raftalloc.server.transport.admission import ACTIVE_MAX, Admission
+from raftalloc.system import SystemClock
+from tests.server.auth.support import HOUR_MS, open_harness, request
+from tools.support.waiting import until
+
+FOREVER = 600
+
+
+@pytest.fixture
+def _no_extra_calls(monkeypatch):
+    monkeypatch.setattr(admission, "EXTRA_CALL_SECONDS", FOREVER)
+
+
+class Calls:
+    """Calls that stay active until `finish` lets them end, one for each time that it is released."""
+
+    def __init__(self):
+        self.shed = []
+        self.started = []
+        self.tasks = []
+        self.finish = asyncio.Semaphore(0)
+        self.admission = Admission(SystemClock(), self.shed.append)
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+
+    async def start(self, name, rank, timeout=FOREVER):
+        async def work():
+            self.started.append(name)
+            await self.finish.acquire()
+
+        task = asyncio.create_task(self.admission.run(rank, timeout, work))
+        self.tasks.append(task)
+        await asyncio.sleep(0)
+        return task
+
+    async def fill(self):
+        tasks = [await self.start("filler", LOW) for _ in range(ACTIVE_MAX)]
+        assert len(self.started) == ACTIVE_MAX
+        self.started.clear()
+        return tasks
+
+
+@pytest.mark.usefixtures("_no_extra_calls")
+def test_each_finished_call_starts_the_most_urgent_oldest_one(run):
+    async def scenario():
+        async with Calls() as calls:
+            await calls.fill()
+            ranks = {
+                "low": LOW,
+                "first": MEDIUM,
+                "high": HIGH,
+                "second": MEDIUM,
+                "release": ESSENTIAL,
+            }
+            for name, rank in ranks.items():
+                await calls.start(name, rank)
+            for count in range(len(ranks)):
+                assert len(calls.started) == count
+                calls.finish.release()
+                await until(lambda count=count: len(calls.started) > count)
+            assert calls.started == ["release", "high", "first", "second", "low"]
+
+    run(scenario())
+
+
+@pytest.mark.usefixtures("_no_extra_calls")
+def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
+    async def scenario():
+        async with Calls() as calls:
+            await calls.fill()
+            release = await calls.start("release", ESSENTIAL, timeout=0.01)
+            high = await calls.start("high", HIGH, timeout=0.05)
+            with pytest.raises(Overloaded) as error:
+                await high
+            assert error.value.retry_after == admission.RETRY_AFTER_SECONDS
+            assert calls.shed == ["HIGH"]
+            assert not release.done()
+            assert not calls.admission._lanes[HIGH]
+
+    run(scenario())
+
+
+@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.parametrize("iterations", range(4))
+def test_call_cancelled_around_its_admission_frees_its_slot(run, iterations):
+    async def scenario():
+        async with Calls() as calls:
+            fillers = await calls.fill()
+            cancelled = await calls.start("cancelled", LOW)
+            for _ in fillers:
+                calls.finish.release()
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            cancelled.cancel()
+            await asyncio.wait([cancelled, *fillers])
+            calls.started.clear()
+            await calls.fill()
+            await calls.start("one too many", LOW)
+            assert not calls.started
+
+    run(scenario())
+
+
+def test_idle_leader_admits_more_than_the_window(run):
+    async def scenario():
+        async with Calls() as calls:
+            await calls.fill()
+            for number in range(20):
+                await calls.start(number, LOW)
+            await until(lambda: len(calls.started) == 20)
+            assert calls.started == list(range(20))
+
+    run(scenario())
+
+
+@pytest.mark.usefixtures("_no_extra_calls")
+def test_urgent_calls_pass_a_full_window(run, monkeypatch):
+    async def scenario():
+        async with open_harness() as harness:
+            await harness.add_node("box")
+            replica = harness.replica._replica
+
+            async def call(method, message, timeout=FOREVER):
+                rpc = replica.dispatcher.rpcs[f"/raftalloc.api.v1.{method}"]
+                data = message.SerializeToString()
+                return await replica.dispatcher.unary(rpc, data, Call(timeout_seconds=timeout))
+
+            monkeypatch.setattr(admission, "ACTIVE_MAX", 0)
+            urgent = request("a", priority=CRITICAL, lease_ttl_ms=HOUR_MS)
+            data = await call("Allocator/Allocate", urgent)
+            (held,) = allocator_pb2.AllocateResponse.FromString(data).granted.allocations
+            release = asyncio.create_task(call("Allocator/Release", build_release_request(held)))
+            await call("Allocator/Renew", build_renew_request(held))
+            await call("Allocator/OpenSession", allocator_pb2.OpenSessionRequest())
+            await call("Notices/WaitForGrant", notices_pb2.WaitForGrantRequest(request_id=held.id))
+            await call("Usage/Utilization", usage_pb2.UtilizationRequest())
+            assert not release.done()
+            release.cancel()
+
+            monkeypatch.setattr(admission, "WAIT_SHARE", 0)
+            with pytest.raises(Overloaded, match="HIGH"):
+                await call("Allocator/Allocate", request("b", priority=HIGH))
+            assert b'raftalloc_calls_shed_total{priority="high"} 1.0' in replica.metrics.render()
+            assert replica.sample().allocations_live == 1
+
+    run(scenario())
