@@ -104,12 +104,12 @@ def live_rows(
         )
     if request_id:
         mask &= columns["request_id"] == request_id
-    if view is not None:
-        mask &= view.allocation_mask(slice(table.high_water))
     if under:
         subtree = map(state.quotas.row, Scope((under,)).quota_names(state))
         mask &= np.isin(columns["quota"], list(subtree))
     rows = np.flatnonzero(mask)
+    if view is not None:
+        rows = rows[view.allocation_mask(rows)]
     if search:
         agents = columns["agent"][rows]
         workflows = columns["workflow"][rows]
