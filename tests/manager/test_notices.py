@@ -122,6 +122,25 @@ def test_queued_request_gets_its_grant_from_one_call(serve, messages):
     serve(scenario)
 
 
+def test_grant_from_the_queue_is_followed_without_a_message(serve, messages):
+    async def scenario(served):
+        manager = await served.connect()
+        blocker = await hold(manager, cpu=8)
+        await until(lambda: served.polls.count)
+        messages.clear()
+        waiter = asyncio.create_task(hold(manager, wait="1h"))
+        await until(lambda: served.polls.count == 2)
+        await blocker.release()
+        held = await waiter
+        await asyncio.sleep(0.2)
+        await terminate(served.admin, held)
+        await until(lambda: held.lost)
+        assert held.lost.code == "TERMINATED"
+        assert messages == ["Allocate", "WaitForGrant", "Release"]
+
+    serve(scenario)
+
+
 def test_release_that_bypasses_the_handle_is_noticed(serve):
     async def scenario(served):
         manager = await served.connect()

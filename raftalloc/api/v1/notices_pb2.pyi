@@ -115,19 +115,23 @@ class WaitForGrantRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The ID from `Queued`. An unknown ID counts as a request that has ended."""
     wait_ms: _builtins.int
     """The longest wait, up to 30 minutes. Zero returns at once."""
+    session: _builtins.int
+    """Optional. An idempotency session whose open `Follow` call is to cover a grant of one member."""
     def __init__(
         self,
         *,
         request_id: _builtins.int = ...,
         wait_ms: _builtins.int = ...,
+        session: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "session", b"session", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -141,12 +145,15 @@ class WaitForGrantResponse(_message.Message):
     ALLOCATIONS_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    FOLLOW_ID_FIELD_NUMBER: _builtins.int
     pending: _builtins.bool
     """Whether members were still pending after `wait_ms`. If so, `allocations` is empty."""
     truncated: _builtins.bool
     """Whether there are more than fit one page. Use `Allocator.List` for the rest."""
     index: _builtins.int
     """The log index of the state that was read."""
+    follow_id: _builtins.int
+    """The `follow_id` of the `Follow` call that now covers the allocation, or zero."""
     @_builtins.property
     def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]:
         """The request's live allocations, in ID order."""
@@ -158,10 +165,11 @@ class WaitForGrantResponse(_message.Message):
         allocations: _abc.Iterable[_types_pb2.Allocation] | None = ...,
         truncated: _builtins.bool = ...,
         index: _builtins.int = ...,
+        follow_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "index", b"index", "pending", b"pending", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "follow_id", b"follow_id", "index", b"index", "pending", b"pending", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -33,7 +33,6 @@ from raftalloc.tracing.switch import leave_trace
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftalloc.api.v1 import allocator_pb2
     from raftalloc.client.client import Client
     from raftalloc.client.handles.tracking import AllocationTracker
 
@@ -58,6 +57,7 @@ class AllocationMonitor:
     def __init__(self, client: Client) -> None:
         self._client = client
         client.allocator.on_followed = self._on_followed
+        client.notices.on_followed = self._on_followed
         client.allocator.on_release = self._on_release
         self._ids: dict[AllocationTracker, int] = {}
         self._trackers: dict[int, list[AllocationTracker]] = {}
@@ -110,9 +110,9 @@ class AllocationMonitor:
         if self._task is not None and self._task.cancel():
             await asyncio.wait([self._task])
 
-    def _on_followed(self, response: allocator_pb2.AllocateResponse) -> None:
-        if response.follow_id == self._follow_id:
-            self._followed[response.granted.allocations[0].id] = 0
+    def _on_followed(self, follow_id: int, allocation_id: int) -> None:
+        if follow_id == self._follow_id:
+            self._followed[allocation_id] = 0
 
     def _on_release(self, allocation_id: int) -> None:
         self._followed.pop(allocation_id, None)

@@ -39,7 +39,7 @@ class AllocatorService(generated.AllocatorService):
         self._background_writer = background or caller
         self._terms = TermsCheck(caller)
         # These calls change what an open `Notices.Follow` covers.
-        self.on_followed: Callable[[allocator_pb2.AllocateResponse], None] = lambda _: None
+        self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
         self.on_release: Callable[[int], None] = lambda _: None
         self._read_batchers = {
             stale: ReadBatcher(partial(self._get, stale=stale)) for stale in (False, True)
@@ -64,7 +64,7 @@ class AllocatorService(generated.AllocatorService):
             self._method("Allocate"), request, allocator_pb2.AllocateResponse, timeout=timeout
         )
         if response.follow_id:
-            self.on_followed(response)
+            self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
 
     async def allocate_batch(

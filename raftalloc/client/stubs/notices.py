@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from raftalloc.api.multiplex import FOLLOWED_SESSIONS_MAX
 from raftalloc.api.v1 import notices_pb2
 from raftalloc.client.stubs import generated
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.client.rpc.retry import Caller
+
 
 class NoticesService(generated.NoticesService):
     """Long polls. With `urgent`, a dead connection is noticed within 2 s instead of 10 s."""
+
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
+        """Called when the leader adds a grant to an open `Follow`."""
 
     async def follow(
         self, request: notices_pb2.FollowRequest, *, urgent: bool = False
@@ -32,8 +44,16 @@ class NoticesService(generated.NoticesService):
         self, request: notices_pb2.WaitForGrantRequest, *, urgent: bool = False
     ) -> notices_pb2.WaitForGrantResponse:
         """Wait until no member of a request is pending, for at most `request.wait_ms`."""
+        sessions = self._caller.sessions
+        if sessions.has_rules_4 and sessions.ids:  # An older replica would reject the field.
+            original = request
+            request = notices_pb2.WaitForGrantRequest(session=sessions.ids[0])
+            request.MergeFrom(original)
         method = self._method("WaitForGrant")
         wait = request.wait_ms / 1000
-        return await self._caller.long_poll(
+        response = await self._caller.long_poll(
             method, request, notices_pb2.WaitForGrantResponse, wait=wait, urgent=urgent
         )
+        if response.follow_id:
+            self.on_followed(response.follow_id, response.allocations[0].id)
+        return response

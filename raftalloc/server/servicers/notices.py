@@ -90,11 +90,15 @@ class NoticesServicer:
         rows = views.live_rows(
             state, request_id=request_id, limit=validation.PAGE_MAX + 1, view=call.view(state)
         ).tolist()
-        return notices_pb2.WaitForGrantResponse(
+        response = notices_pb2.WaitForGrantResponse(
             allocations=[_describe(state, row) for row in rows[: validation.PAGE_MAX]],
             truncated=len(rows) > validation.PAGE_MAX,
             index=state.index,
         )
+        if len(rows) == 1:
+            allocation_id = response.allocations[0].id
+            response.follow_id = self.follow_grant(call.principal, request.session, allocation_id)
+        return response
 
     def follow_grant(self, principal: str, session: int, allocation_id: int) -> int:
         """Add an allocation to the session's open `Follow`, and return that call's ID or 0."""
