@@ -203,6 +203,8 @@ def _capture_sections(
     if state.rules.collected_quotas and (quotas.implicit_count or quotas.is_collecting):
         last_used_ms = list(compress(quotas.last_used_ms, quotas.implicit))
         sections["implicit_quotas"] = _encode_now([quotas.is_collecting, last_used_ms])
+    if (searches := state.queue.search_budget).counts:
+        sections["start_searches"] = _encode_now([searches.second, sorted(searches.counts.items())])
     if quotas.overruns:
         sections["overruns"] = _encode_now(sorted(map(list, quotas.overruns.items())))
     if quotas.bursts:

@@ -165,7 +165,10 @@ def _queue_or_reject(
     # An alternative demand that only a throttled node blocks is the more useful explanation.
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)
-    kept_for_other = check_held(state, queued, demand)
+    # If no supplier has the amounts free, it cannot be a plan that blocks the request.
+    is_short = shortage.code == rejections.NO_CAPACITY and shortage.field.startswith("resources")
+    may_be_held = blocker.has_other_causes or not is_short
+    kept_for_other = check_held(state, queued, demand) if may_be_held else None
     rejection = kept_for_other or shortage
     if not started:
         impossible = check_satisfiable(state, queued, demand)

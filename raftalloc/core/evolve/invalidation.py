@@ -12,7 +12,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare.drf import ranking_quota, ranks_interact
+from raftalloc.core.fairshare.drf import affected_requests, ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_flat, is_group
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
@@ -365,10 +365,9 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
         agent_type = ""  # An owner that begins to borrow yields to guaranteed requests.
     plans = state.planned_starts
     firm = plans.claims if state.rules.firm_claims else ()
-    for request_id in filterfalse(firm.__contains__, plans.by_id):
-        owner_type = state.queue.requests[request_id].queued.agent_type
-        if not agent_type or ranks_interact(state, owner_type, agent_type):
-            _wake_plan(state, request_id)
+    owners = filterfalse(firm.__contains__, plans.by_id)
+    for request_id in affected_requests(state, agent_type, owners) if agent_type else owners:
+        _wake_plan(state, request_id)
 
 
 def _may_reorder(state: State, quota: int) -> bool:

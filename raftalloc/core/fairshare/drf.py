@@ -126,12 +126,17 @@ def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
     return tuple(reversed(levels))
 
 
-def ranks_interact(state: State, first: str, second: str) -> bool:
-    """Return whether a grant to one agent type can change the other's rank."""
-    if first == second or state.queue.uses_fair_tree():
-        return True
-    row = ranking_quota(state, first)
-    return row >= 0 and row == ranking_quota(state, second)
+def affected_requests(state: State, agent_type: str, request_ids: Iterable[int]) -> list[int]:
+    """Return the pending requests, among those given, whose rank a grant to an agent type can change."""
+    if state.queue.uses_fair_tree():
+        return list(request_ids)
+    requests = state.queue.requests
+    types = {request_id: requests[request_id].queued.agent_type for request_id in request_ids}
+    affected = {agent_type: None}
+    if types and not is_flat(state) and (row := ranking_quota(state, agent_type)) >= 0:
+        names = dict.fromkeys(types.values())
+        affected |= {name: None for name in names if ranking_quota(state, name) == row}
+    return [request_id for request_id, name in types.items() if name in affected]
 
 
 def ranking_quota(state: State, agent_type: str) -> int:
@@ -198,6 +203,10 @@ def _dominant_kind(state: State, demand: Vector) -> int:
 
 def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> list[Requester]:
     """Return all requesters tied for the lowest share."""
+    if _has_one_level(state):
+        keys = _share_keys(state, requesters)
+        lowest_key = min(keys.values(), default=0)
+        return [requester for requester, key in keys.items() if key == lowest_key]
     least: list[Requester] = []
     lowest: SharePath = (ZERO_SHARE,)
     for requester in requesters:
@@ -213,6 +222,10 @@ def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> li
 
 def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
     """Return dense ranks starting at 0. Equal shares get equal ranks."""
+    if _has_one_level(state):
+        keys = _share_keys(state, requesters)
+        rank_by_key = {key: rank for rank, key in enumerate(sorted(dict.fromkeys(keys.values())))}
+        return {requester: rank_by_key[key] for requester, key in keys.items()}
     found = [(share_levels(state, requester), requester) for requester in dict.fromkeys(requesters)]
     found.sort(key=cmp_to_key(_compare))
     ranks: dict[Requester, int] = {}
@@ -223,6 +236,23 @@ def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Reque
         ranks[requester] = rank
         before = levels
     return ranks
+
+
+def _has_one_level(state: State) -> bool:
+    """Return whether `quota_share` alone ranks every requester."""
+    return is_flat(state) and not state.queue.uses_fair_tree()
+
+
+def _share_keys(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
+    """Scale one level of shares to integers of the same order and ties, which compare much faster."""
+    shares = {requester: quota_share(state, requester[0]) for requester in requesters}
+    # Distinct fractions with denominators below 2^n differ by more than 2^-2n.
+    shift = 2 * max((denominator for _, denominator in shares.values()), default=0).bit_length()
+    infinite = (max((numerator for numerator, _ in shares.values()), default=0) + 1) << shift
+    return {
+        requester: (numerator << shift) // denominator if denominator else infinite
+        for requester, (numerator, denominator) in shares.items()
+    }
 
 
 def _compare(first: tuple[SharePath, Requester], second: tuple[SharePath, Requester]) -> int:

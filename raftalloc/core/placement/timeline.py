@@ -518,6 +518,45 @@ class ReleaseSchedule:
         free, device_free = self._cache[change_count]
         return free.copy(order="F"), device_free.copy()
 
+    def first_fit_ms(self, shortfall: Column, columns: list[int]) -> int:
+        """Return when some row has first regained its `(columns, rows)` shortfall, or `FOREVER_MS`.
+
+        This counts what `project_releases` does, but bisects on the given kind columns alone.
+        """
+        changes = self._changes
+        if (returned := self._returned_bookings()) is not None:
+            changes = join_changes(changes, returned)
+            changes = changes.select(np.argsort(changes.times, kind="stable"))
+        work.spend(200 + len(changes.rows) // 30 + shortfall.size // 30)
+        # Changes to other kinds and to devices go to an extra line, which nothing reads.
+        lines = np.full(len(changes.slots), len(columns))
+        for line, column in enumerate(columns):
+            lines[changes.slots == column] = line
+        cells = lines * shortfall.shape[1] + changes.rows
+        surplus = np.concatenate([-shortfall, np.zeros_like(shortfall[:1])])
+        if (surplus[:-1] >= 0).all(axis=0).any():
+            return 0
+        # `surplus` has the first `low` changes applied, which are too few. `high` of them suffice, if any do.
+        low = 0
+        high = len(cells) + 1
+        while high - low > 1:
+            middle = (low + high) // 2
+            trial = surplus.copy()
+            np.add.at(trial.reshape(-1), cells[low:middle], changes.amounts[low:middle])
+            if (trial[:-1] >= 0).all(axis=0).any():
+                high = middle
+            else:
+                low = middle
+                surplus = trial
+        return int(changes.times[low]) if low < len(cells) else FOREVER_MS
+
+    def _returned_bookings(self) -> Changes | None:
+        """Return the capacity that open reservations free when they close, if any."""
+        bookings = self.state.reservations.bookings.during(0, 0)
+        if not len(bookings.row):
+            return None
+        return Changes(bookings.row, bookings.slot, bookings.end_ms, bookings.amount)
+
     def _project(self, change_count: int) -> tuple[Column, Column]:
         """Apply the first `change_count` changes, continuing from the nearest cached projection."""
         fleet = self.state.fleet

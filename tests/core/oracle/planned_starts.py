@@ -37,8 +37,9 @@ def _turns(world: World, queued: Queued) -> list[Queued]:
 
 
 def check_dropped(world: World, plan: Promised) -> None:
-    """A plain plan lasts until it is missed or infeasible."""
-    if not (plan.held or plan.expires_ms):
+    """A plain plan lasts until it is missed or infeasible, or there are too many."""
+    is_surplus = len(world.plans) > 16
+    if not (plan.held or plan.expires_ms or is_surplus):
         assert plan.start_ms < world.now_ms or not is_feasible(world, plan), "a plan was dropped"
 
 
@@ -58,6 +59,7 @@ def check_head_protected(world: World, source: admission.Source) -> None:
     if (
         head.queued.request_id not in world.plans
         and head.next_plan_ms <= world.now_ms
+        and world.has_searches_left(head.queued.priority)
         and world.rank(head) < world.rank(admission.as_pending(world, source))
         and _depends_only_on_capacity(world, head.queued)
     ):

@@ -37,6 +37,8 @@ class QueueOrder:
     quotas: dict[str, events.QuotaSet]
     rows: dict[str, Any]
     past: UsageHistory
+    searches: list[tuple[int, int]]
+    """The second and the priority of each search for a start."""
 
     def apply_order_event(self, event: events.QueueSet | events.Aged | events.Unpromised) -> None:
         match event:
@@ -46,6 +48,14 @@ class QueueOrder:
                 self.waiting[event.request_id].level = event.level
             case events.Unpromised():
                 self.waiting[event.request_id].next_plan_ms = event.next_ms
+                self.record_search(event.request_id)
+
+    def record_search(self, request_id: int) -> None:
+        self.searches.append((self.now_ms // 1000, self.waiting[request_id].queued.priority))
+
+    def has_searches_left(self, priority: int) -> bool:
+        second = self.now_ms // 1000
+        return sum(at == second and other >= priority for at, other in self.searches) < 8
 
     def charges(self, at_ms: int | None) -> Iterator[tuple[str, str, str, int]]:
         raise NotImplementedError

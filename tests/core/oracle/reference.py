@@ -162,6 +162,7 @@ class World(Limits, QueueOrder, NodeLoad):
     sessions: dict[int, str] = field(default_factory=dict)
     queue: events.QueueSet = field(default_factory=events.QueueSet)
     plans: dict[int, events.Promised] = field(default_factory=dict)
+    searches: list[tuple[int, int]] = field(default_factory=list)
     waits: dict[int, CapacityAwaited] = field(default_factory=dict)
     waited: set[str] = field(default_factory=set)
     """The nodes whose allocations have waited for capacity."""
@@ -523,6 +524,8 @@ class World(Limits, QueueOrder, NodeLoad):
                 self.plans.pop(event.request_id, None)
             case events.Promised():
                 self.plans[event.request_id] = event
+                if not event.held:
+                    self.record_search(event.request_id)
             case events.PromiseDropped():
                 del self.plans[event.request_id]
             case events.Migrating():

@@ -15,15 +15,18 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement import timeline
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
+from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet.matrix import Column, score_rows
 from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 _PROJECTIONS_MAX = 32
 """Maximum projections cached per search. Every candidate start reuses them."""
+_UNREACHABLE = 1 << 62
 
 EarlierStarts = tuple[PlannedStart, ...]
 """The plans that a search must respect. They are earlier in the queue order, not necessarily in time."""
@@ -115,6 +118,19 @@ class IntervalCapacity:
         """Return the capacity without reservations and plans, which never decreases with time."""
         releases = self._forecast.schedule(victims=True)
         return self._wrap(*timeline.project_releases(releases, at_ms))
+
+    def first_room_ms(self, demand: Demand) -> int:
+        """Return when `upper_bound` first has a member's amounts on an eligible node, or `FOREVER_MS`."""
+        state = self._forecast.state
+        if not demand.node_parts:
+            return 0
+        free = state.fleet.matrix.free
+        if self._awaited_totals is not None:
+            free = free + self._awaited_totals[0]
+        shortfall = demand.node_amounts[:, None] - free.T[demand.node_kinds]
+        shortfall[0, ~eligible_nodes(state, demand)] = _UNREACHABLE
+        releases = self._forecast.schedule(victims=True)
+        return releases.first_fit_ms(shortfall, demand.node_kinds.tolist())
 
     def ended_by(self, at_ms: int) -> Column:
         """Return the rows of the allocations that are gone at `at_ms`."""

@@ -2,7 +2,7 @@
 
 Planning is lazy. When a request would overtake blocked ones, each of them first gets its earliest
 known start time and placement, and the request is retried around those plans. A plan lasts until
-its request starts or leaves, or until it becomes infeasible (`validation`).
+its request starts or leaves, or until it becomes infeasible or falls far behind (`validation`).
 
 For example, a node has 8 cores, of which 6 are in use until 10:00, and a request for 8 is pending.
 At 9:00, a request for 2 cores arrives. The pending one is planned for 10:00, so the new one starts
@@ -19,10 +19,11 @@ only if its duration is at most an hour.
   load is unknown.
 - After a failed search (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
+- Once a second's searches are used up (`SearchBudget`), only overdue requests are planned until the next.
 
 Plans cover quota only with the rule `planned_quota`, and requests become overdue only with
 `overdue_holds`. With `firm_claims`, a preemptor that has a claim yields to none of these plans, and
-claims do not count towards `PLANNED_STARTS_MAX`.
+claims do not count towards `PLANNED_STARTS_MAX`. Searches are counted only with `paced_planning`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from itertools import chain, islice
 from raftalloc.core import work
 from raftalloc.core.fairshare.drf import ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_flat
-from raftalloc.core.model.commands import NO_BACKFILL
+from raftalloc.core.model.commands import LOW, NO_BACKFILL
 from raftalloc.core.model.events import Promised, Queued, Unpromised
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.pressure import is_throttled_everywhere
@@ -75,33 +76,52 @@ def plan_starts_ahead(
     A request that takes the turn of another (`in_place_of`) overtakes only what that one would, but
     is judged by its own duration.
     """
-    turn_owner = in_place_of or queued
     if not state.queue.requests:
         return []
-    if state.rules.firm_claims and turn_owner.request_id in state.planned_starts.claims:
-        return []  # A preemptor yields to no plan.
-    forecast = ReleaseForecast(state)
-    events: list[Promised | Unpromised] = []
-    new_starts: list[PlannedStart] = []
-    # Both generators read `new_starts` as it grows, so each new plan counts against their limits.
-    for head in chain(
-        overdue.unplanned(state, turn_owner, new_starts),
-        _unplanned_ahead(state, turn_owner, new_starts),
-    ):
-        start = earliest_start(forecast, head, tuple(new_starts))
-        event = _search_outcome(state, head.request_id, start)
-        if event is not None:
-            events.append(event)
-        if isinstance(event, Promised):
-            new_starts.append(build_planned_start(event))
-    # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
-    if 0 < queued.duration_ms <= short_run_ms(state):
+    return Planner(state, in_place_of or queued).plan_ahead_of(queued)
+
+
+class Planner:
+    """Plans the starts ahead of one request's turn, once. Valid only while the state is unchanged."""
+
+    def __init__(self, state: State, turn_owner: Queued) -> None:
+        self._state = state
+        self._turn_owner = turn_owner
+        self._forecast = ReleaseForecast(state)
+        self._events: list[Promised | Unpromised] | None = None
+        self._new_starts: list[PlannedStart] = []
+
+    def plan_ahead_of(self, queued: Queued) -> list[Promised | Unpromised]:
+        """Return the events that must precede a grant to `queued` in this turn."""
+        state = self._state
+        turn_owner = self._turn_owner
+        if state.rules.firm_claims and turn_owner.request_id in state.planned_starts.claims:
+            return []  # A preemptor yields to no plan.
+        if self._events is None:
+            self._events = list(self._search())
+        if not 0 < queued.duration_ms <= short_run_ms(state):
+            return self._events
+        # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
         end_ms = state.now_ms + queued.duration_ms
-        events += _convert_holds(forecast, turn_owner, end_ms, new_starts)
+        converted = _convert_holds(self._forecast, turn_owner, end_ms, list(self._new_starts))
         # A hold that was planned and then converted in this call keeps only its last event.
-        last_by_request = {event.request_id: event for event in events}
-        events = list(last_by_request.values())
-    return events
+        last_by_request = {event.request_id: event for event in chain(self._events, converted)}
+        return list(last_by_request.values())
+
+    def _search(self) -> Iterator[Promised | Unpromised]:
+        state = self._state
+        new_starts = self._new_starts
+        # Both generators read `new_starts` as it grows, so each new plan counts against their limits.
+        for head in chain(
+            overdue.unplanned(state, self._turn_owner, new_starts),
+            _unplanned_ahead(state, self._turn_owner, new_starts),
+        ):
+            start = earliest_start(self._forecast, head, tuple(new_starts))
+            event = _search_outcome(state, head.request_id, start)
+            if event is not None:
+                yield event
+            if isinstance(event, Promised):
+                new_starts.append(build_planned_start(event))
 
 
 def _search_outcome(
@@ -138,9 +158,9 @@ def _convert_holds(
     """
     state = forecast.state
     plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
-    for request_id, plan in sorted(plans.items()):
+    for request_id in sorted(owner for owner, plan in plans.items() if plan.is_overdue_hold):
         pending = state.queue.requests[request_id]
-        if plan.is_overdue_hold and request_id != turn_owner.request_id:
+        if request_id != turn_owner.request_id:
             earlier = tuple(other for other in new_starts if other.event.request_id < request_id)
             start = known_start(forecast, pending, earlier)
             if start is not None and start.start_ms < end_ms:
@@ -170,12 +190,16 @@ def _unplanned_ahead(
         state.caches.shares.watched or not _shares_matter(state)
     ):
         return
+    lowest_priority = state.queue.search_budget.lowest_priority(state.now_ms)
+    if lowest_priority > LOW and not _has_unplanned_head(state, lowest_priority):
+        return
     # Claims do not count towards `PLANNED_STARTS_MAX`.
     exempt_count = len(plans.claims) if state.rules.firm_claims else 0
     for head in _blocked_ahead(state, queued, depth):
         plan_count = len(plans.by_id) - exempt_count + len(new_starts)
         if (
             plan_count < PLANNED_STARTS_MAX
+            and head.priority >= lowest_priority
             and _needs_plan(state, head.request_id)
             and not overdue.must_wait_for_turn(state, head, new_starts)
         ):
@@ -183,6 +207,13 @@ def _unplanned_ahead(
     # With backfill off, any release can outdate a hold, so the result cannot be cached.
     if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
         _cache_all_planned(state, key)
+
+
+def _has_unplanned_head(state: State, lowest_priority: int) -> bool:
+    """Return whether a bucket of at least this priority has a head that is due for a search."""
+    queue = state.queue
+    heads = queue.buckets.head[queue.buckets.priority >= lowest_priority].tolist()
+    return any(_needs_plan(state, head) for head in work.counted(heads, 2))
 
 
 def _cache_all_planned(state: State, key: tuple[object, ...]) -> None:

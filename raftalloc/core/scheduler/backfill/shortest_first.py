@@ -16,11 +16,11 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import CONSERVATIVE, EASY, FIFO
 from raftalloc.core.model.events import Promised, Queued
-from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
-from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
+from raftalloc.core.scheduler.feasibility import Blocked
 from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.turn import Turn
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -43,7 +43,7 @@ def may_yield(state: State, pending: PendingRequest) -> bool:
 
 
 def find_shorter(
-    state: State, pending: PendingRequest, candidates: SlotMask
+    state: State, pending: PendingRequest, candidates: SlotMask, turn: Turn
 ) -> PendingRequest | None:
     """Return a shorter bucket head to start instead of `pending`, or None.
 
@@ -56,12 +56,12 @@ def find_shorter(
     work.spend(10 + len(slots) // 100)
     if not (slots & candidates).any():
         return None
-    placements = try_start(state, queued, compile_pending(state, queued))
+    placements = turn.try_start(queued)
     if isinstance(placements, Blocked):
         return None
     # A gang is judged by its first member. The node is -1 if the placement has none.
     node = placements[0].node
-    if node < 0 or not _is_backfill(state, queued, state.fleet.ids[node]):
+    if node < 0 or not _is_backfill(state, queued, state.fleet.ids[node], turn):
         return None
     shorter = np.flatnonzero(buckets.filter_fitting(state.fleet.matrix.free[node], slots))
     work.spend(len(shorter) // 10)
@@ -74,16 +74,16 @@ def find_shorter(
         other = head.queued
         if other.behind or could_evict(state, queued, other):
             continue  # It must follow its preemptor, or `pending` could preempt it.
-        result = try_start(state, other, compile_pending(state, other))
+        result = turn.try_start(other)
         if not isinstance(result, Blocked):
             return head
     return None
 
 
-def _is_backfill(state: State, queued: Queued, node_id: str) -> bool:
+def _is_backfill(state: State, queued: Queued, node_id: str, turn: Turn) -> bool:
     """Return whether a request ahead of this one has a plan on the node, or is about to get one."""
     plans = ProtectedStarts(state, queued).on_supplier(node_id)
     return any(not plan.is_claim for plan in plans) or any(
         isinstance(event, Promised) and node_id in event.nodes
-        for event in planning.plan_starts_ahead(state, queued)
+        for event in turn.planner.plan_ahead_of(queued)
     )

@@ -31,7 +31,7 @@ The rule `planned_quota` has four effects here:
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -358,12 +358,13 @@ class _Search:
         # Remember a request that would not fit even after every known end. One with further `terms`,
         # such as topology rules or alternatives, may fail for other reasons, and is not remembered.
         is_plain = self._queued.terms == NO_PLACEMENT_SPEC and option == self._queued
-        if is_plain and not self._fits_upper_bound(option, demand, _NEVER_MS):
+        has_room = self._room_test(option, demand)
+        if is_plain and not has_room(_NEVER_MS):
             self._state.caches.unplannable[option.request_id] = None
             return None
         if self._lacks_budget(option, demand):
             return None
-        for index in self._indexes_from(self._first_possible_index(option, demand)):
+        for index in self._indexes_from(self._first_possible_index(option, demand, has_room)):
             start = self._try_start_at(option, demand, self._times.item(index))
             if start is not None:
                 return start
@@ -383,13 +384,31 @@ class _Search:
         """Return whether the option fits into the most capacity that can be free at `at_ms`."""
         return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
 
-    def _first_possible_index(self, option: Queued, demand: Demand) -> int:
+    def _room_test(self, option: Queued, demand: Demand) -> Callable[[int], bool]:
+        """Return a function that equals `_fits_upper_bound` at the start times, but places less often."""
+        # Nothing fits before some node has the amounts, which is much cheaper to find.
+        first_ms = self._capacity.first_room_ms(demand)
+        index = self._times.searchsorted(first_ms)
+        # More capacity never hurts a single member without topology rules. The exception is a whole GPU
+        # of an awaited draw, which counts as free twice once its reservation closes.
+        is_monotonic = not (option.gang or option.terms.has_topology_rules)
+        is_monotonic &= not (self._is_hold and demand.gpu)
+        if (
+            is_monotonic
+            and index < len(self._times)
+            and self._fits_upper_bound(option, demand, self._times.item(index))
+        ):
+            return lambda at_ms: at_ms >= first_ms
+        return lambda at_ms: at_ms >= first_ms and self._fits_upper_bound(option, demand, at_ms)
+
+    def _first_possible_index(
+        self, option: Queued, demand: Demand, has_room: Callable[[int], bool]
+    ) -> int:
         """Bisect for the first start time that may work, ignoring plans and the rest of the run."""
 
         def may_fit(index: int) -> bool:
             at_ms = self._times.item(index)
-            has_quota = self._has_quota(option, demand, at_ms, at_ms + 1, plans=())
-            return has_quota and self._fits_upper_bound(option, demand, at_ms)
+            return has_room(at_ms) and self._has_quota(option, demand, at_ms, at_ms + 1, plans=())
 
         return bisect_left(range(len(self._times)), True, key=may_fit)
 

@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+import numpy as np
+
+from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Event, PromiseDropped, Queued
 from raftalloc.core.placement import timeline
@@ -17,11 +20,14 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.feasibility import (
     compile_pending,
 )
-from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order import overdue, ranking
 from raftalloc.core.state.queue.planned_starts import (
     PlannedStart,
 )
 from raftalloc.core.state.root import State
+
+KEPT_STARTS_MIN = 16
+"""Planned starts that are kept whatever the backfill depth."""
 
 
 def drop_infeasible_starts(state: State) -> Iterator[Event]:
@@ -38,6 +44,8 @@ def drop_infeasible_starts(state: State) -> Iterator[Event]:
 def drop_missed_starts(state: State) -> Iterator[Event]:
     """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
     for request_id, planned in state.planned_starts.by_id.items():
+        if not planned.event.expires_ms and planned.event.start_ms >= state.now_ms:
+            continue  # The usual case, checked first because every entry comes here.
         pending = state.queue.requests[request_id]
         # A change of the queue settings can end a request's right to a hold.
         is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
@@ -45,6 +53,32 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
         if is_disabled or is_missed:
             yield PromiseDropped(request_id)
+
+
+def drop_surplus_starts(state: State) -> Iterator[Event]:
+    """Drop the planned starts that have fallen furthest behind in the queue, down to the limit.
+
+    Each plan adds to the cost of every grant and release. Claims, holds and the plans of overdue requests
+    have limits of their own.
+    """
+    # One scan can plan `depth` heads and as many quota rivals, and none of those may be dropped.
+    limit = max(KEPT_STARTS_MIN, 2 * state.queue.backfill_depth())
+    if not state.rules.paced_planning or len(state.planned_starts.by_id) <= limit:
+        return
+    requests = state.queue.requests
+    owners = [
+        requests[request_id]
+        for request_id, plan in work.counted(state.planned_starts.by_id.items(), 2)
+        if not (
+            plan.is_claim or plan.is_overdue_hold or ranking.is_overdue(state, requests[request_id])
+        )
+    ]
+    if len(owners) <= limit:
+        return
+    tiers = ranking.slot_tiers(state, np.array([owner.slot for owner in owners]))
+    request_ids = (owner.queued.request_id for owner in owners)
+    for _, request_id in sorted(zip(tiers.tolist(), request_ids, strict=True))[limit:]:
+        yield PromiseDropped(request_id)
 
 
 def _is_claim_in_progress(state: State, request_id: int) -> bool:

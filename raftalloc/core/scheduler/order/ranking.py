@@ -62,18 +62,22 @@ _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
 
 
-def next_slot(state: State, slots: SlotMask) -> int:
-    """Return the slot to serve next, or -1. O(buckets + agent types in the top class)."""
-    slot = _best_slot(state, slots)
-    while slot >= 0 and _pending_preemptor(state, slot) is not None:
+def next_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
+    """Return the slot to serve next, or -1. O(buckets + agent types in the top class).
+
+    `request_ids` has the request by which each bucket is ranked.
+    """
+    requests = state.queue.requests
+    slot = _best_slot(state, slots, request_ids)
+    while slot >= 0 and _follows_preemptor(state, request_ids.item(slot)):
         # A requeued victim follows its preemptor, regardless of its own class and share.
         rest = slots.copy()
         rest[slot] = False
-        other = _best_slot(state, rest)
+        other = _best_slot(state, rest, request_ids)
         if other < 0:
             break
-        victim = _current_request(state, slot).queued
-        if not is_ahead(state, _current_request(state, other), victim):
+        victim = requests[request_ids.item(slot)].queued
+        if not is_ahead(state, requests[request_ids.item(other)], victim):
             break
         slots = rest
         slot = other
@@ -103,29 +107,40 @@ def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
 
     The caller clears each slot that it is given, and may clear others. The order must not change.
     """
+    request_ids = state.queue.buckets.candidate
     # The caller stops at its first grant, so selecting a few slots often saves the sort.
     for _ in range(_SELECTED_MAX):
-        if (slot := next_slot(state, slots)) < 0:
+        if (slot := next_slot(state, slots, request_ids)) < 0:
             return
         yield slot
     for slot in _sorted_slots(state, slots):
         # The sort ignores that a victim follows its preemptor. At a victim, `next_slot` therefore chooses,
         # and may choose other slots first. The caller clears each, so the victim's turn comes eventually.
         while slots[slot]:
-            if _pending_preemptor(state, slot) is None:
-                yield slot
+            if _follows_preemptor(state, request_ids.item(slot)):
+                yield next_slot(state, slots, request_ids)
             else:
-                yield next_slot(state, slots)
+                yield slot
 
 
 def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
     """Sort the selected slots by class, rank within the class, and arrival."""
     selected = np.flatnonzero(slots)
-    classes = slot_classes(state)[selected]
-    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, slots, selected), 0)
     work.spend(len(selected))
-    order = np.lexsort((state.queue.buckets.candidate[selected], ranks, -classes))
+    order = np.lexsort((state.queue.buckets.candidate[selected], slot_tiers(state, selected)))
     return list(selected[order].tolist())
+
+
+def slot_tiers(state: State, slots: Column) -> Column:
+    """Combine class and rank within it into one number per slot. The lowest goes first, then the oldest.
+
+    The numbers compare only with each other, and ignore that a victim follows its preemptor.
+    """
+    mask = np.zeros(len(state.queue.buckets.status), np.bool_)
+    mask[slots] = True
+    classes = slot_classes(state)[slots]
+    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, mask, slots), 0)
+    return ranks - classes * RANKS_PER_CLASS
 
 
 def _ranks_in_class(state: State, mask: SlotMask, slots: Column) -> Column:
@@ -148,7 +163,7 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     numbers = requester_numbers(state, mask)[slots]
     counts = np.bincount(numbers)
     distinct = np.flatnonzero(counts)
-    requesters = [decode_requester(state, number) for number in work.counted(distinct.tolist(), 10)]
+    requesters = decode_requesters(state, distinct.tolist())
     by_requester = drf.rank_requesters(state, requesters)
     rank_by_number = np.zeros(len(counts), np.int64)
     rank_by_number[distinct] = [by_requester[requester] for requester in requesters]
@@ -169,14 +184,17 @@ def _current_request(state: State, slot: int) -> PendingRequest:
     return state.queue.requests[int(state.queue.buckets.candidate[slot])]
 
 
-def _pending_preemptor(state: State, slot: int) -> PendingRequest | None:
-    """Return the pending preemptor of the bucket's current request, if any."""
-    preemptor_id = _current_request(state, slot).queued.behind
-    return state.queue.requests.get(preemptor_id) if preemptor_id else None
+def _follows_preemptor(state: State, request_id: int) -> bool:
+    """Return whether a request is a requeued victim whose preemptor is still pending."""
+    requests = state.queue.requests
+    return requests[request_id].queued.behind in requests
 
 
-def _best_slot(state: State, slots: SlotMask) -> int:
-    return state.queue.buckets.oldest_slot(_top_ranked(state, slots)) if slots.any() else -1
+def _best_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
+    (tied,) = slots.nonzero()
+    if len(tied) > 1:
+        (tied,) = _top_ranked(state, slots).nonzero()
+    return int(tied[request_ids[tied].argmin()]) if len(tied) else -1
 
 
 def _top_ranked(state: State, slots: SlotMask) -> SlotMask:
@@ -203,10 +221,11 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
     requeued victims.
     """
     buckets = state.queue.buckets
+    arrivals = buckets.head if state.rules.screened_buckets else buckets.candidate
     remaining = buckets.all_slots()
     while count > 0 and np.count_nonzero(remaining):
         if buckets.requeued_count:
-            slot = next_slot(state, remaining)
+            slot = next_slot(state, remaining, arrivals)
             remaining[slot] = False
             count -= 1
             yield slot
@@ -214,29 +233,28 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
         front = _top_ranked(state, remaining)
         remaining = remaining & ~front
         tied = np.flatnonzero(front)
-        request_ids = buckets.candidate[tied]
+        request_ids = arrivals[tied]
         # Sort only the oldest `count + 1` of the tied slots, since no more are needed.
         if len(tied) > count:
             tied = tied[request_ids <= np.sort(request_ids)[count]]
-            request_ids = buckets.candidate[tied]
+            request_ids = arrivals[tied]
         yield from tied[request_ids.argsort(kind="stable")].tolist()
         count -= len(tied)
 
 
 def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
     """Narrow a mask to the slots with the lowest share."""
-    if not drf.rank_depends_on_kind(state) and state.queue.buckets.agent_type_count() == 1:
-        return slots
     requesters = requester_numbers(state, slots)
-    counts = np.bincount(requesters[slots], minlength=requesters.max() + 1)
+    counts = np.bincount(requesters[slots])
     numbers = counts.nonzero()[0].tolist()
     if len(numbers) == 1:
         return slots
-    by_requester = {decode_requester(state, number): number for number in work.counted(numbers, 5)}
+    by_requester = dict(zip(decode_requesters(state, numbers), numbers, strict=True))
     is_lowest = np.zeros(len(counts), np.bool_)
     for requester in drf.lowest_share_requesters(state, by_requester):
         is_lowest[by_requester[requester]] = True
-    selected: SlotMask = slots & is_lowest[requesters]
+    # The numbers outside the mask may be out of range.
+    selected: SlotMask = slots & is_lowest.take(requesters, mode="clip")
     return selected
 
 
@@ -254,6 +272,15 @@ def decode_requester(state: State, number: int) -> drf.Requester:
     if not drf.rank_depends_on_kind(state):
         return state.queue.buckets.agent_type_name(number), drf.ANY_KIND
     return state.queue.buckets.agent_type_name(number // KINDS_MAX), number % KINDS_MAX
+
+
+def decode_requesters(state: State, numbers: list[int]) -> list[drf.Requester]:
+    """Return `decode_requester` for each number."""
+    work.spend(5 * len(numbers))
+    if drf.rank_depends_on_kind(state):
+        return [decode_requester(state, number) for number in work.counted(numbers, 5)]
+    names = map(state.queue.buckets.agent_type_name, numbers)
+    return [(name, drf.ANY_KIND) for name in names]
 
 
 def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:

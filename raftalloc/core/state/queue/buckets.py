@@ -27,6 +27,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.strings import StringPool
@@ -87,11 +88,12 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
 
 @dataclass(slots=True)
 class QueueBucket:
-    """Equivalent pending requests, in arrival order."""
+    """Equivalent pending requests, in arrival order, and their number by duration."""
 
     key: BucketKey
     slot: int
     requests: OrderedDict[int, None] = field(default_factory=OrderedDict)
+    durations: dict[int, int] = field(default_factory=dict)
 
     @property
     def head(self) -> int:
@@ -145,8 +147,8 @@ class QueueBuckets:
         # Set for alternative demands and for gang roles, which the `needs` arrays do not describe.
         self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
         self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
-        # The shortest duration, and whether some request has none. Both are only bounds, since they
-        # are not updated when a request leaves.
+        # The shortest duration, and whether some request has none. Once a request has left, both are
+        # only bounds until `update_shortest`.
         self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
         self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
         self._families = StringPool()
@@ -175,6 +177,7 @@ class QueueBuckets:
                 bucket.slot, {} if queued.terms.unplaced else node_needs, provider_needs
             )
         bucket.requests[queued.request_id] = None
+        bucket.durations[queued.duration_ms] = bucket.durations.get(queued.duration_ms, 0) + 1
         if not queued.duration_ms:
             self.has_open_ended[bucket.slot] = True
         elif queued.duration_ms < self.shortest_ms[bucket.slot]:
@@ -188,6 +191,9 @@ class QueueBuckets:
         """Remove a request and return its bucket, or None if the bucket is now empty."""
         bucket = self.bucket_for(queued)
         del bucket.requests[queued.request_id]
+        bucket.durations[queued.duration_ms] -= 1
+        if not bucket.durations[queued.duration_ms]:
+            del bucket.durations[queued.duration_ms]
         self.topology_request_count -= queued.terms.is_placement_sensitive
         self.requeued_count -= queued.behind > 0
         if bucket.requests:
@@ -199,6 +205,16 @@ class QueueBuckets:
                 del self.draws[queued.reservation_id]
         self._close(bucket)
         return None
+
+    def update_shortest(self, slot: int) -> None:
+        """Make `shortest_ms` and `has_open_ended` exact again after a request has left a slot."""
+        bucket = self._slots[slot]
+        if bucket is None:
+            return
+        self.has_open_ended[slot] = 0 in bucket.durations
+        if self.shortest_ms.item(slot) not in bucket.durations:
+            work.spend(len(bucket.durations) // 30)
+            self.shortest_ms[slot] = min(filter(None, bucket.durations), default=NO_DURATION)
 
     def key_of(self, queued: Queued) -> BucketKey:
         return bucket_key(queued, per_agent=self.per_agent, per_workflow=self.per_workflow)
@@ -307,15 +323,25 @@ class QueueBuckets:
 
     def unblocked_by_quotas(self, rows: Iterable[int]) -> SlotMask:
         """Select the buckets blocked by any of these quotas."""
+        waiting: SlotMask = self.status == QUOTA
+        if not np.count_nonzero(waiting):
+            return waiting
         blocked: SlotMask = np.zeros(len(self.status), np.bool_)
         for row in rows:
             blocked |= self.quota_row == row
-        blocked &= self.status == QUOTA
-        return blocked
+        return blocked & waiting
 
     def node_needs(self, slots: Column) -> Column:
         """Return the amounts requested of a node, of shape (slots, all kinds)."""
         return self._node_needs[slots]
+
+    def node_kinds(self) -> list[int]:
+        """Return the kind columns that any bucket has ever requested of a node."""
+        return list(self._node_kinds)
+
+    def node_needs_by_kind(self, slots: Column) -> Column:
+        """Return the amounts requested of a node, of shape (`node_kinds`, slots)."""
+        return np.array([self._node_needs[:, kind].take(slots) for kind in self._node_kinds])
 
     def provider_needs(self, slots: Column) -> Column:
         """Return the amounts requested of providers, of shape (slots, all kinds)."""
@@ -325,10 +351,6 @@ class QueueBuckets:
         """Return the requested amounts, of shape (slots, kinds)."""
         cells = np.ix_(slots, np.array(kinds, np.int64))
         return self._node_needs[cells] + self._provider_needs[cells]
-
-    def oldest_slot(self, slots: SlotMask) -> int:
-        """Return the slot with the oldest candidate. The mask must select at least one."""
-        return int(np.where(slots, self.candidate, _NO_CANDIDATE).argmin())
 
     def _open(self, key: BucketKey) -> QueueBucket:
         """Create a bucket in an empty slot, with no recorded blocker."""

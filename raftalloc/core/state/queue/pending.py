@@ -36,6 +36,7 @@ from raftalloc.core.model.grades import GRADE_MIN, preemptor_grade
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.queue.buckets import QueueBuckets
 from raftalloc.core.state.queue.columns import QueueColumns
+from raftalloc.core.state.queue.search_budget import SearchBudget
 
 PENDING_MAX = 1 << 20
 SplitDemand = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
@@ -114,6 +115,7 @@ class Queue:
         self.configured = False
         # Open-ended allocations granted before this time have outlasted some request's hold.
         self.long_running_ms = 0
+        self.search_budget = SearchBudget()
         self._by_type: dict[str, OrderedDict[int, int]] | None = None
 
     def add(
