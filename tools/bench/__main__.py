@@ -198,8 +198,8 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         "--case",
         action="append",
         default=[],
-        choices=(*agents.CASES, *quality.CASES, *stall_cases.CASES, *analytics.CASES),
-        help="run only this case of `agents`, `quality`, `stalls` or `analytics`; repeatable",
+        choices=(*agents.CASES, *busy.CASES, *quality.CASES, *stall_cases.CASES, *analytics.CASES),
+        help="run only this case of `agents`, `busy`, `quality`, `stalls` or `analytics`; repeatable",
     )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
     parser.add_argument("--runs", type=int, default=RUNS, help=f"runs per case (default {RUNS})")

@@ -25,8 +25,8 @@ ROOT = Path(__file__).resolve().parents[3]
 def run_bench(tmp_path, monkeypatch):
     """Return a function that runs a benchmark in this process and returns its JSON report."""
 
-    def run(name):
-        monkeypatch.setattr(sys, "argv", ["bench", name, "--quick", "--json", "figures.json"])
+    def run(*arguments):
+        monkeypatch.setattr(sys, "argv", ["bench", *arguments, "--quick", "--json", "figures.json"])
         assert main.main() == Exit.OK
         return json.loads(Path("figures.json").read_text())
 
@@ -67,6 +67,14 @@ def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
     figures = run_bench("proxy")["proxy"]
     for name in "proxy_rate", "bare_rate", "memory_50_streams_1KB_prompts":
         assert figures[name]["median"] > 0
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_busy_benchmark_takes_its_grants_from_the_queue(run_bench):
+    figures = run_bench("busy", "--case", "replica")["busy"]
+    assert figures["replica_grants_per_cpu"]["median"] > 0
+    assert figures["replica_from_queue"]["median"] > 50
 
 
 @pytest.mark.cluster

@@ -9,20 +9,28 @@ import math
 import os
 import resource
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import fields
 from pathlib import Path
 from random import Random  # noqa: TID251 - seeded
 from typing import Any, Final, Self
 
+import uvloop
+
 from raftalloc.manager import backend
 from raftalloc.memory import pace_garbage_collection
+from raftalloc.server.transport.wakeups import merge_grpc_wakeups
 from tools.bench.agents import baselines, light, workload
 from tools.bench.agents.workload import Tally
+from tools.bench.busy import agents as busy
 from tools.bench.support.children import Child, serve_commands
 
 MANAGERS_PER_PROCESS: Final = 250
-RUNNERS: Final = {mode: each.run for each in (baselines, light, workload) for mode in each.MODES}
+RUNNERS: Final = {
+    mode: each.run for each in (baselines, busy, light, workload) for mode in each.MODES
+}
 
 
 @contextmanager
@@ -43,6 +51,7 @@ class Generators:
         self._log = directory / "agents.log"
         self._target = target
         self.children: list[Child] = []
+        self._started: Counter[str] = Counter()
 
     async def __aenter__(self) -> Self:
         return self
@@ -58,8 +67,10 @@ class Generators:
             self.children.append(await Child.start(__name__, self._log, target=self._target))
             await self.children[-1].ready()
         prefix = "node" if mode == "light-node" else "agent"
+        numbers = range(self._started[prefix], self._started[prefix] + count)
+        self._started[prefix] += count
         for first, child in enumerate(self.children[-processes:]):
-            names = [f"{prefix}_{number}" for number in range(first, count, processes)]
+            names = [f"{prefix}_{number}" for number in numbers[first::processes]]
             await child.call("start", mode=mode, names=names, seconds=seconds)
         await asyncio.sleep(seconds)
 
@@ -67,16 +78,19 @@ class Generators:
         """Return what the agents have done since the previous call, and fail on any error."""
         total = Tally()
         for child in self.children:
-            calls, grant_seconds, errors = await child.call("collect")
-            total.calls += calls
-            total.grant_seconds += grant_seconds
-            total.errors.update(errors)
+            part = Tally(**await child.call("collect"))
+            total.calls += part.calls
+            total.queued_grants += part.queued_grants
+            total.connections += part.connections
+            total.grant_seconds += part.grant_seconds
+            total.errors.update(part.errors)
         assert not total.errors, f"agents failed: {total.errors.most_common(3)}"
         return total
 
 
 async def main(target: str) -> None:
     """Serve commands until stdin closes."""
+    merge_grpc_wakeups(asyncio.get_running_loop())
     tally, tasks = Tally(), list[asyncio.Task[None]]()
 
     async def run_agent(mode: str, name: str, seconds: float) -> None:
@@ -91,9 +105,13 @@ async def main(target: str) -> None:
             names = arguments.pop("names")
             tasks.extend(asyncio.create_task(run_agent(name=name, **arguments)) for name in names)
             return None
+        if command == "begin":
+            busy.BEGIN.set()
+            return None
         gc.freeze()  # A full collection over many agents would count as latency.
-        result = tally.calls, tally.grant_seconds, tally.errors
-        tally.calls, tally.grant_seconds = 0, []
+        result = {field.name: getattr(tally, field.name) for field in fields(tally)}
+        tally.calls = tally.queued_grants = 0
+        tally.grant_seconds = []
         return result
 
     await serve_commands(handle)
@@ -107,4 +125,4 @@ if __name__ == "__main__":
     shared.stop = lambda: None  # type: ignore[method-assign]
     backend.LoopThread = lambda: shared  # type: ignore[attr-defined, assignment]
     pace_garbage_collection()
-    asyncio.run(main(**json.loads(sys.argv[1])))
+    uvloop.run(main(**json.loads(sys.argv[1])))

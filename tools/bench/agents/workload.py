@@ -23,6 +23,9 @@ class Tally:
     """What the agents of a process have done. `errors` also counts lost leases."""
 
     calls: int = 0
+    queued_grants: int = 0
+    connections: int = 0
+    """Counted from the start, like `errors`."""
     grant_seconds: list[float] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
 

@@ -1,19 +1,25 @@
 """The cost of a grant on a full fleet with a deep queue, beside release 0.3.0.
 
 `workload` defines the fleet and its tasks. `--peers` adds the release, and `--quick` runs a tenth of
-the nodes and requests.
+the nodes and requests. `--case` selects from:
+
+    state_machine   the state machine alone
+    replica         separate agents saturate a replica, and their grants come from the queue
+    overload        the fleet has free capacity, and the agents that saturate a replica are tripled
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from typing import Final
 
-from tools.bench.busy import workload
+from tools.bench.busy import replica, workload
 from tools.bench.busy.state_machine import Costs
 from tools.bench.figures import Figures
 from tools.bench.registry import Bench, Context
@@ -26,16 +32,27 @@ DEPTHS: Final = (0, 1_000, 10_000)
 RELEASES_PER_DEPTH: Final = 4_000
 SECONDS_PER_DEPTH: Final = 40
 """CPU time after which a slow run stops early."""
+CASES: Final = ("state_machine", "replica", "overload")
+REPLICA_AGENTS: Final = 2_000
+REPLICA_OPEN_NODES: Final = 120
+"""Enough for about 800 tasks."""
+PEAK_AGENTS: Final = 1_000
+REPLICA_SECONDS: Final = 12
 
 
 def measure(context: Context) -> None:
     trees = {"": ROOT}
     if context.peers:
         trees["baseline_"] = _baseline_tree(context)
-    for _ in range(context.runs):
-        for prefix, tree in trees.items():
-            context.log(f"the state machine of {BASELINE if prefix else 'the working tree'}")
+    cases = [case for case in CASES if case in context.cases or not context.cases]
+    for run, case, (prefix, tree) in product(range(context.runs), cases, trees.items()):
+        if case == "overload" and prefix:
+            continue  # Its targets do not refer to the baseline.
+        context.log(f"{case}: {BASELINE if prefix else 'the working tree'}")
+        if case == "state_machine":
             _measure_state_machine(context, tree, prefix)
+        else:
+            _measure_replica(context, tree, prefix, case, run)
 
 
 def _baseline_tree(context: Context) -> Path:
@@ -75,8 +92,26 @@ def _measure_state_machine(context: Context, tree: Path, prefix: str) -> None:
             context.figures.add(NAME, f"{prefix}waiting_{depth}_{name}", value, unit)
 
 
+def _measure_replica(context: Context, tree: Path, prefix: str, case: str, run: int) -> None:
+    divisor = 10 if context.quick else 1
+    nodes = workload.NODES // divisor
+    if case == "replica":
+        stages = {"replica": REPLICA_AGENTS // divisor}
+        open_nodes = REPLICA_OPEN_NODES // divisor
+    else:
+        stages = {"peak": PEAK_AGENTS // divisor, "overload": 3 * PEAK_AGENTS // divisor}
+        open_nodes = nodes
+    seconds = REPLICA_SECONDS / (4 if context.quick else 1)
+    load = replica.Load(nodes, open_nodes, list(stages.values()))
+    directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
+    measured = asyncio.run(replica.measure(directory, tree, load, seconds))
+    for stage, results in zip(stages, measured, strict=True):
+        for name, (value, unit) in results.items():
+            context.figures.add(NAME, f"{prefix}{stage}_{name}", value, unit)
+
+
 def relate(figures: Figures) -> None:
-    """Compare the state machine with an empty queue, and with the baseline."""
+    """Compare with an empty queue, the baseline and the peak."""
     for name, over, under in (
         (
             "CPU per grant, 1,000 waiting / none (target: at most 4)",
@@ -92,6 +127,16 @@ def relate(figures: Figures) -> None:
             f"costliest release, 10,000 waiting / {BASELINE} (target: at most 0.1)",
             "waiting_10000_costliest_release",
             "baseline_waiting_10000_costliest_release",
+        ),
+        (
+            f"grants per CPU second of the leader / {BASELINE} (target: at least 2)",
+            "replica_grants_per_cpu",
+            "baseline_replica_grants_per_cpu",
+        ),
+        (
+            "grants with three times the agents / peak (target: about 1)",
+            "overload_grants",
+            "peak_grants",
         ),
     ):
         figures.relate(name, (NAME, over), [(NAME, under, 1.0)])

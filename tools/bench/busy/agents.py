@@ -1,0 +1,220 @@
+"""An agent of the busy workload, with its own TLS connection: request, wait, hold, release, repeat.
+
+It sends the Python manager's calls on the client's own stream, but without the manager's threads and
+handles, since thousands of those need more CPU than the replica.
+
+In the mode `queued`, an agent submits its next task before it releases the last. The fleet then stays
+full and the queue keeps its depth, however slow the replica is. Its calls do not time out, so that
+retries cannot make a slow replica look slower still. In the mode `busy`, they time out like the client's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import cache
+from itertools import count
+from random import Random  # noqa: TID251 - seeded
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import Message
+
+from raftalloc.api.v1 import allocator_pb2, notices_pb2, types_pb2
+from raftalloc.client.client import ATTEMPT_TIMEOUT_S
+from raftalloc.client.handles.acquire import LONG_POLL_MS
+from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.handles.keepalive import build_renew_request, renewal_interval
+from raftalloc.client.handles.monitor import FOLLOW_AFTER_S
+from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, SecureChannels
+from raftalloc.client.rpc.multiplex import CallStream
+from raftalloc.client.rpc.retry import OVERLOAD_BACKOFF_S_MAX
+from raftalloc.client.rpc.status import DELAY, RULES
+from raftalloc.client.stubs.base import background_delay
+from raftalloc.config import load_connection
+from raftalloc.server.status import RETRY_AFTER
+from tools.bench.agents.workload import Tally
+from tools.bench.busy import workload
+
+MODES: Final = ("busy", "queued")
+SPEED_UP: Final = 40
+"""Tasks run this many times faster than in `workload`, so that a thousand agents saturate a replica."""
+MEAN_HOLD_SECONDS: Final = 45 / SPEED_UP
+LEASE_SECONDS: Final = 30
+BEGIN: Final = asyncio.Event()
+"""Set once the agents have connected, so that handshakes are not part of the load."""
+_CONNECT_SECONDS: Final = 120
+_LONG_POLL_SECONDS: Final = LONG_POLL_MS / 1000
+_load_connection = cache(load_connection)
+
+
+class Agent:
+    """One agent's session and calls."""
+
+    def __init__(self, stream: CallStream, name: str, *, keeps_queue_full: bool) -> None:
+        self._stream = stream
+        self._name = name
+        self._keeps_queue_full = keeps_queue_full
+        self._timeout = _LONG_POLL_SECONDS if keeps_queue_full else ATTEMPT_TIMEOUT_S
+        self._rng = Random(name)
+        self._session = 0
+        self._sequence = 0
+        self._unanswered: set[int] = set()
+        self._has_rules_4 = False
+        self._follow: asyncio.Task[Any] | None = None
+        self._follow_id = 0
+
+    async def work(self, tally: Tally) -> None:
+        """Run tasks until cancelled. A lost lease fails the release, and so the benchmark."""
+        opening = allocator_pb2.OpenSessionRequest()
+        opened = await self._call(
+            "Allocator/OpenSession", opening, allocator_pb2.OpenSessionResponse
+        )
+        self._session = opened.session
+        tally.connections += 1
+        await BEGIN.wait()
+        await asyncio.sleep(self._rng.uniform(0, 2 * MEAN_HOLD_SECONDS))
+        tasks = (workload.draw_task(self._rng, f"{self._name}-{number}") for number in count())
+        task = next(tasks)
+        response = await self._allocate(task.request)
+        while True:
+            held, is_followed = await self._await_grant(response, task.request.agent_id, tally)
+            tally.calls += 1
+            renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
+            await self._hold(held, task.run_ms / 1000 / SPEED_UP, is_followed=is_followed)
+            task = next(tasks)
+            if self._keeps_queue_full:
+                response = await self._allocate(task.request)
+            renewals.cancel()
+            await self._write("Release", build_release_request(held))
+            if not self._keeps_queue_full:
+                response = await self._allocate(task.request)
+
+    async def _call(
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Message],
+        *,
+        seconds: float = 0,
+        delay: float = 0,
+    ) -> Any:
+        """Return the response. Repeat a call that is shed or times out, and raise any other error."""
+        path = f"/raftalloc.api.v1.{method}"
+        metadata = [(DELAY, str(delay))] if delay else []
+        data = request.SerializeToString()
+        for attempt in count():
+            try:
+                result = await self._stream.call(path, data, seconds or self._timeout, metadata)
+                break
+            except grpc.aio.AioRpcError as error:
+                retry_after_ms = int(error.trailing_metadata().get(RETRY_AFTER) or 0)
+                if not retry_after_ms and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                    raise
+            pause = min(retry_after_ms / 1000 * 2**attempt, OVERLOAD_BACKOFF_S_MAX)
+            await asyncio.sleep(pause * self._rng.uniform(1, 2))
+        assert result is not None, "the stream has ended"
+        response, trailers = result
+        self._has_rules_4 |= RULES in trailers
+        return response_type.FromString(response)
+
+    async def _write(self, method: str, request: Any, delay: float = 0) -> Any:
+        """Call a method of the allocator with the session's next sequence number."""
+        self._sequence += 1
+        sequence = self._sequence
+        self._unanswered.add(sequence)
+        request.idempotency.session = self._session
+        request.idempotency.sequence = sequence
+        request.idempotency.acknowledged = min(self._unanswered) - 1 if self._has_rules_4 else 0
+        response_type = getattr(allocator_pb2, f"{method}Response")
+        try:
+            return await self._call(f"Allocator/{method}", request, response_type, delay=delay)
+        finally:
+            self._unanswered.remove(sequence)
+
+    async def _allocate(
+        self, request: allocator_pb2.AllocateRequest
+    ) -> allocator_pb2.AllocateResponse:
+        request.count = 1
+        request.lease_ttl_ms = LEASE_SECONDS * 1000
+        request.renews_wait = True
+        response: allocator_pb2.AllocateResponse = await self._write("Allocate", request)
+        assert not response.HasField("rejected"), response.rejected.message
+        return response
+
+    async def _await_grant(
+        self, response: allocator_pb2.AllocateResponse, agent_id: str, tally: Tally
+    ) -> tuple[types_pb2.Allocation, bool]:
+        """Return the allocation, and whether the open `Follow` call covers it."""
+        if response.HasField("granted"):
+            return response.granted.allocations[0], bool(response.follow_id)
+        request_id = response.queued.request_id
+        poll = notices_pb2.WaitForGrantRequest(request_id=request_id, wait_ms=LONG_POLL_MS)
+        if self._has_rules_4:
+            poll.session = self._session
+        renewal = allocator_pb2.RenewWaitRequest(request_id=request_id, agent_id=agent_id)
+        renewals = asyncio.create_task(self._renew("RenewWait", renewal))
+        granted = await self._call(
+            "Notices/WaitForGrant",
+            poll,
+            notices_pb2.WaitForGrantResponse,
+            seconds=_LONG_POLL_SECONDS,
+        )
+        renewals.cancel()
+        assert granted.allocations, "a pending request lost its lease"
+        tally.queued_grants += 1
+        return granted.allocations[0], bool(granted.follow_id)
+
+    async def _renew(self, method: str, request: Message) -> None:
+        with suppress(grpc.aio.AioRpcError):  # The agent's next call shows any loss.
+            while True:
+                await asyncio.sleep(renewal_interval(LEASE_SECONDS))
+                await self._write(method, request, background_delay(LEASE_SECONDS))
+
+    async def _hold(self, held: types_pb2.Allocation, seconds: float, *, is_followed: bool) -> None:
+        if is_followed or seconds < FOLLOW_AFTER_S:
+            await asyncio.sleep(seconds)
+            return
+        await asyncio.sleep(FOLLOW_AFTER_S)
+        if self._follow is not None:
+            self._follow.cancel()
+        self._follow_id += 1
+        follow = notices_pb2.FollowRequest(
+            held={held.id: 0},
+            wait_ms=LONG_POLL_MS,
+            sessions=[self._session],
+            follow_id=self._follow_id,
+        )
+        self._follow = asyncio.create_task(
+            self._call(
+                "Notices/Follow", follow, notices_pb2.FollowResponse, seconds=_LONG_POLL_SECONDS
+            )
+        )
+        await asyncio.sleep(seconds - FOLLOW_AFTER_S)
+
+
+async def run(mode: str, config_path: str, name: str, tally: Tally) -> None:
+    """Run one agent until it is cancelled. `tally.calls` counts its grants."""
+    config = _load_connection(config_path)
+    channels = SecureChannels(config.endpoints()[0], config.tls_files("client"), CONNECTION_OPTIONS)
+    try:
+        stream = await _open_stream(channels)
+        await Agent(stream, name, keeps_queue_full=mode == "queued").work(tally)
+    finally:
+        await channels.close()
+
+
+async def _open_stream(channels: SecureChannels) -> CallStream:
+    """Connect, and try again if a busy machine misses the handshake's deadline."""
+    deadline = time.perf_counter() + _CONNECT_SECONDS
+    while True:
+        stream = CallStream(channels.current(), (), on_dead=lambda: None)
+        try:
+            await stream.wait_open(_CONNECT_SECONDS)
+        except grpc.aio.AioRpcError:
+            if time.perf_counter() > deadline:
+                raise
+            await asyncio.sleep(1)
+        else:
+            return stream
