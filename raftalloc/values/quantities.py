@@ -10,12 +10,11 @@ import math
 from collections.abc import Mapping
 from fractions import Fraction
 
-from raftalloc.core.model.gpu_models import is_model_kind
+from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
-    GPU,
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     base_kind,
@@ -124,7 +123,7 @@ def _convert_rate(kind: str, text: object, field: str) -> Fraction:
 
 def _kind_sort_key(kind: str) -> tuple[int, str]:
     """Sort kinds in `BASE_KINDS` order, with subtypes after their base kind."""
-    base = GPU if is_model_kind(kind) else base_kind(kind)
+    base = base_kind(requested_kind(kind))
     return (BASE_KINDS.index(base) if base in BASE_KINDS else len(BASE_KINDS), kind)
 
 

@@ -99,3 +99,14 @@ def test_budget_limits_a_custom_kind(manager):
     manager.set_quota("tester", {}, budgets={"browser": "1h/day"})
     with pytest.raises(Rejected, match="budget"):
         manager.acquire(browser=1, agent_id="tester_1", duration="2h")
+
+
+def test_unused_kinds_make_room_for_new_ones(manager):
+    room = KINDS_MAX - len(BASE_KINDS) - 2
+    for batch in ("first", "second", "third"):
+        manager.register_node("many", {f"{batch}{number}": 1 for number in range(room)})
+        manager.acquire({f"{batch}0": 1}, agent_id="a").release()
+        manager.register_node("many", {"cpu": 1})
+    with pytest.raises(InvalidRequest, match="first0"):
+        manager.acquire({"first0": 1}, agent_id="a")
+    assert manager.analyze_bottlenecks() is not None

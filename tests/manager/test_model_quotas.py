@@ -48,3 +48,17 @@ def test_only_quota_amounts_can_name_a_model(manager):
         manager.register_node("n", {"gpu:a100": 1})
     with pytest.raises(InvalidRequest, match="cost"):
         manager.set_quota("team", {}, budgets={"gpu:a100": "1h/day"})
+
+
+def test_bottleneck_names_the_model_and_its_quota(manager):
+    for _ in range(3):
+        manager.allocate_resources(ResourceRequest(agent_id="team_1", resources={"gpu": 1}))
+    (bottleneck,) = manager.analyze_bottlenecks().bottlenecks
+    assert (bottleneck.name, bottleneck.kind, bottleneck.increase) == ("team", "gpu:a100", 1)
+
+
+def test_adjustment_raises_the_limit_of_a_model(manager):
+    rule = "limit.gpu:a100>90%: limit.gpu:a100+1, for=10m, bound.gpu:a100=2"
+    manager.set_quota("team", {"gpu:a100": 1}, adjustments={"full": rule})
+    held = [manager.acquire(gpu=1, agent_id="team_1") for _ in range(3)]
+    assert [each.node_id for each in held] == ["small", "big", "big"]

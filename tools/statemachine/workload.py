@@ -457,6 +457,11 @@ class Workload:
                 (("api_quota", self.pick(4_000, 8_000)), *self.custom(0.8, "licence")),
                 attributes=(*pool, ("zone", self.pick("1", "2"))),
             )
+        if self.state.rules.reused_kinds and self.uses("many kinds", 0.1):
+            # A few of these fill the table, after which they replace the kinds that are unused.
+            first = self.rng.randrange(100)
+            many = sorted((f"disk.{number}", 1_000) for number in range(first, first + 26))
+            return c.RegisterNode(node_id, False, (*self.cores(4), *many))
         devices = self.pick((), ("A", "A"), ("A", "B"))
         capacity = (
             self.cores(4, 4, 6, 8) + (("gpu", 2_000),) * bool(devices) + self.custom(0.8, "slot")

@@ -25,6 +25,7 @@ from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.blockers import QUOTA
+from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import (
     PERIOD_NAMES,
     ROLLING,
@@ -110,6 +111,11 @@ def analyze(
         return result
 
     known = {each.kind for each in (*demand, *capacities, *shortages) if each.pool == pool}
+    if models := sorted(filter(is_model_kind, known)):
+        history.warn(
+            f"a quota's demand is not recorded by model, so {', '.join(models)} has no forecast"
+        )
+        known.difference_update(models)
     kinds = [
         project(Series(kind, pool)) for kind in ([request.kind] if request.kind else sorted(known))
     ]

@@ -29,6 +29,7 @@ from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import IN
 from raftalloc.core.model.constraints import NODE_ID_KEY
 from raftalloc.core.model.custom_kinds import is_kind
+from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.quantities import NODE, unit_scale
 
 _STEPS: Final = 200
@@ -58,7 +59,7 @@ class Remedies:
                 )
             return Bottleneck(suggestion=f"{describe_remedy(cause)} ({size})")
         rows = [each for each in rows if each.need.amount(cause.kind)][:_SAMPLE_MAX]
-        if not (rows and is_kind(cause.kind)):
+        if not (rows and is_kind(requested_kind(cause.kind))):
             return Bottleneck(suggestion=describe_remedy(cause))
         members = self._count_unmet(cause)
         if cause.type in LIMITS:
@@ -94,9 +95,12 @@ class Remedies:
         """Add enough for the largest request. Beyond that, at most double the highest usage."""
         kind = cause.kind
         usage = self._usage
+        used_key = (requested_kind(kind),)
         sizes = [each.need.amount(kind) for each in rows]
         unmet = members * np.average(sizes, weights=list(map(self._delay, rows)))
-        used = (usage.groups[kind,][0] / usage.lengths_ms).max() if (kind,) in usage.groups else 0
+        used = (
+            (usage.groups[used_key][0] / usage.lengths_ms).max() if used_key in usage.groups else 0
+        )
         largest = max(each.need.amount(kind) * each.need.members for each in rows)
         increase = math.ceil(
             round(max(min(unmet, used, self._find_headroom(cause)), largest) / unit_scale(kind), 6)

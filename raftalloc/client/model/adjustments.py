@@ -60,7 +60,9 @@ _TARGETS: Final = {
     "weight": Adjustment.TARGET_WEIGHT,
 }
 _WEIGHT: Final = "weight"
-_EXPRESSION: Final = re.compile(r"([a-z_]+)(?:\.([\w.-]*\w))?([<>+-])([^<>]+)")
+_EXPRESSION: Final = re.compile(r"([a-z_]+)(?:\.([\w./:-]*\w))?([<>+-])([^<>]+)")
+_END_OF_CONDITIONS: Final = re.compile(r"(?<!\.gpu):", re.IGNORECASE)
+"""The first colon that is not part of a kind such as `gpu:a100`."""
 _PERCENT_MAX: Final = 100_000
 DEFAULT_COOLDOWN_MS: Final = 600_000
 """Default cooldown for a rule without a `for` option."""
@@ -124,11 +126,10 @@ def parse_adjustments(rules: Any, *, field: str) -> list[quotas_pb2.Adjustment]:
 
 def parse_adjustment(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
     """Parse one rule, or raise `InvalidRequest`."""
-    conditions, colon, rest = (
-        "".join(text.split()).partition(":") if isinstance(text, str) else ("",) * 3
-    )
-    if not colon:
+    parts = _END_OF_CONDITIONS.split("".join(text.split()), 1) if isinstance(text, str) else ()
+    if len(parts) < 2:
         raise InvalidRequest(field, f"{text!r:.60} is not a valid rule", f"for example, {EXAMPLE}")
+    conditions, rest = parts
     change, *options = rest.split(",")
     rule = Adjustment(name=check_name(name, field=field))
     rule.conditions.extend(_parse_condition(each, field) for each in conditions.split(","))

@@ -13,9 +13,10 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import KINDS_MAX, PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
+from raftalloc.core.state.unused_kinds import unused_kinds
 
 OPERATOR_HEADROOM = 16
-"""The last kinds, which a scoped caller's quotas cannot take. A kind is never removed."""
+"""The last kinds, which a scoped caller's quotas cannot take."""
 
 
 def define_kinds(
@@ -29,12 +30,15 @@ def define_kinds(
     """Register new resource kinds, or return a rejection if there would be too many.
 
     `offered_by` is the scope of the supplier that has these kinds. Only a supplier defines a custom one.
+    At the limit, a new kind replaces one that is unused.
     """
+    kinds = list(kinds)
     new = []
+    moved = []  # Custom kinds that the other sort of supplier has offered.
     for kind in kinds:
         if state.kinds.column(kind) >= 0:
             if is_custom_kind(kind) and offered_by not in (None, state.kinds.scope(kind)):
-                return Rejection(rejections.WRONG_SCOPE, f"{field}.{kind}", kind)
+                moved.append(kind)
         elif offered_by is None and is_custom_kind(kind):
             return Rejection(rejections.UNKNOWN_KIND, f"{field}.{kind}", kind)
         else:
@@ -42,8 +46,16 @@ def define_kinds(
     limit = KINDS_MAX
     if is_scoped and state.rules.operator_headroom:
         limit -= OPERATOR_HEADROOM
-    if new and len(state.kinds) + len(new) > limit:
+    excess = len(state.kinds) + len(new) - limit if new else 0
+    unused = unused_kinds(state) if state.rules.reused_kinds and (moved or excess > 0) else []
+    for kind in moved:
+        if kind not in unused:
+            return Rejection(rejections.WRONG_SCOPE, f"{field}.{kind}", kind)
+    spare = [kind for kind in unused if kind not in kinds]
+    if excess > len(spare):
         return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", limit),))
-    for kind in new:
-        yield KindDefined(kind, provider=offered_by == PROVIDER and is_custom_kind(kind))
+    replaced = dict(zip((*moved, *new), (*moved, *spare), strict=False))
+    for kind in (*moved, *new):
+        is_provided = offered_by == PROVIDER and is_custom_kind(kind)
+        yield KindDefined(kind, is_provided, replaces=replaced.get(kind, ""))
     return None

@@ -96,6 +96,16 @@ def on_arrays_widened(state: State) -> None:
     state.planned_starts.mark_all_unchecked()
 
 
+def on_kind_replaced(state: State) -> None:
+    """Drop everything that knows a column by its former kind."""
+    state.caches.demands.clear()
+    state.caches.fragmentation = None
+    state.caches.weights_version = -1
+    state.fleet.filters.clear()
+    _drop_feasibility(state)
+    on_shares_changed(state)
+
+
 def on_matching_changed(state: State) -> None:
     """Treat every node as changed, since requests may now match more of them."""
     state.caches.fragmentation = None

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued, Refused
+from raftalloc.core.model.gpu_models import MODEL_PREFIX, requested_kind
 
 RESOURCE: Final = "resource"
 POOL: Final = "pool"
@@ -34,6 +35,9 @@ UNKNOWN: Final = "unknown"
 SCOPE_SEPARATOR: Final = "\t"
 """Names cannot contain control characters."""
 
+_STORED_MODEL_PREFIX: Final = "gpu="
+"""Stands for the `gpu:` of a model kind, since colons separate the fields."""
+
 _QUOTA_TYPES: Final = {
     "borrowing": BORROWING,
     "agent_id": AGENT_LIMIT,
@@ -50,11 +54,15 @@ class Blocker(NamedTuple):
     name: str = ""
 
     def encode(self) -> str:
-        return ":".join(self)
+        return ":".join(
+            (self.type, self.kind.replace(MODEL_PREFIX, _STORED_MODEL_PREFIX), self.name)
+        )
 
     @classmethod
     def decode(cls, text: str) -> Blocker:
-        return cls(*text.split(":", 2))
+        blocker = cls(*text.split(":", 2))
+        model = blocker.kind.removeprefix(_STORED_MODEL_PREFIX)
+        return blocker if model == blocker.kind else blocker._replace(kind=MODEL_PREFIX + model)
 
 
 def hide_foreign_pool(blocker: str) -> str:
@@ -94,7 +102,8 @@ def queued_blocker(event: Queued) -> str:
 
 def blocked_amount(event: Queued) -> int:
     """Return one member's amount of the kind that blocked it, or 0 if no kind did."""
-    return dict(event.mean_demand()).get(Blocker.decode(queued_blocker(event)).kind, 0)
+    kind = Blocker.decode(queued_blocker(event)).kind
+    return dict(event.mean_demand()).get(requested_kind(kind), 0)
 
 
 def refused_blocker(event: Refused) -> str:

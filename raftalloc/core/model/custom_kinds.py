@@ -1,7 +1,7 @@
 """The names of custom resource kinds, such as `browser` or `licence.matlab`.
 
-A custom kind exists once a node, a provider or a pool's template has offered it. Kinds are never
-removed, so a name that is more likely a mistake, such as `cpus` or `memroy`, cannot be one.
+A custom kind exists once a node, a provider or a pool's template has offered it. A
+name that is more likely a mistake, such as `cpus` or `memroy`, cannot be one.
 """
 
 from __future__ import annotations

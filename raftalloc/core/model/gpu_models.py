@@ -31,3 +31,8 @@ def to_model_kind(name: str) -> str:
 
 def is_model_kind(kind: str) -> bool:
     return len(kind) <= _KIND_LENGTH_MAX and _MODEL_KIND.fullmatch(kind) is not None
+
+
+def requested_kind(kind: str) -> str:
+    """Return the kind that a request names for it: `gpu` for a model kind, and otherwise itself."""
+    return "gpu" if kind.startswith(MODEL_PREFIX) else kind

@@ -16,7 +16,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from raftalloc.core.model.gpu_models import MODEL_PREFIX
+from raftalloc.core.model.gpu_models import requested_kind
 
 Vector = tuple[tuple[str, int], ...]
 """A sparse demand, capacity or limit: (kind, canonical units) pairs, sorted and unique by kind."""
@@ -94,7 +94,7 @@ def unit_scale(kind: str) -> int:
 
 def display_unit(kind: str) -> str:
     """Return the name of the display unit, such as `GB` or `cores`."""
-    return UNIT_OF_BASE.get(GPU if kind.startswith(MODEL_PREFIX) else base_kind(kind), "units")
+    return UNIT_OF_BASE.get(base_kind(requested_kind(kind)), "units")
 
 
 @lru_cache(1024)

@@ -5,6 +5,7 @@ Storage format: append fields with defaults; never rename or reorder them.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -120,6 +121,12 @@ class QuotaSpec:
         budgeted = (budget.kind for budget in (*self.budgets, *self.workflow_budgets))
         budgets = (kind for kind in budgeted if not is_billed_kind(kind))
         return tuple(dict.fromkeys((*(kind for kind, _ in named), *budgets)))
+
+    @property
+    def adjusted_kinds(self) -> Iterator[str]:
+        """The kinds that the adjustment rules name. An empty one stands for all."""
+        for rule in self.adjustments:
+            yield from (rule.kind, *dict(rule.bounds), *(each.kind for each in rule.conditions))
 
 
 NO_QUOTA_SPEC: Final = QuotaSpec()

@@ -142,7 +142,10 @@ def _limited_kinds(command: Command) -> list[str]:
     if isinstance(command, commands.SetQuota):
         return [kind for kind, _ in command.limits]
     nodes = command.nodes if isinstance(command, commands.ApplyQuotas) else ()
-    return [kind for node in nodes for kind in (*dict(node.limits), *node.allowance.kinds)]
+    kinds = [kind for node in nodes for kind, _ in node.limits]
+    for spec in (node.allowance for node in nodes):
+        kinds += (*spec.kinds, *spec.adjusted_kinds)
+    return kinds
 
 
 def drop_newer_fields(command: Command, version: int) -> tuple[Command, list[str]]:

@@ -11,6 +11,7 @@ from raftalloc.core.model.reservation_templates import TEMPLATES_MAX
 from raftalloc.core.model.throttle import LIMITS_MAX
 from raftalloc.core.state.quotas.tree import QUOTAS_MAX
 from raftalloc.core.state.root import State
+from raftalloc.core.state.unused_kinds import unused_kinds
 
 NEARLY_FULL_PERCENT: Final = 90
 """Above the size at which quotas are collected early, so a table this full could not shrink."""
@@ -28,9 +29,10 @@ class TableSize(NamedTuple):
 
 def table_sizes(state: State) -> list[TableSize]:
     """Return the bounded tables whose entries do not end by themselves."""
+    kinds = len(state.kinds) - len(unused_kinds(state) if state.rules.reused_kinds else ())
     sizes = [
         TableSize("quotas", state.quotas.count(), QUOTAS_MAX, _quota_remedy(state)),
-        TableSize("kinds", len(state.kinds), KINDS_MAX, "reuse the existing subtypes"),
+        TableSize("kinds", kinds, KINDS_MAX, "remove unneeded ones from nodes, quotas and prices"),
         TableSize("pools", len(state.pools.by_name), POOLS_MAX, "delete unused pools"),
         TableSize("rate_limits", state.throttle.limit_count, LIMITS_MAX, "delete unused limits"),
         TableSize("roles", len(state.access.roles), access.ROLES_MAX, "delete unused roles"),

@@ -87,7 +87,7 @@ class Caches:
     """Results that the scheduler reuses, and what outdates each.
 
     Attributes:
-        demands: Compiled demands. The key holds every input, so they are dropped only to save memory.
+        demands: Compiled demands. Dropped to save memory, and when a column gets another kind.
         member_counts: How many allocations of a demand an empty fleet could hold. Dropped when a node
             or pool changes.
         node_templates: The machines that elastic pools could order. Dropped likewise.

@@ -24,6 +24,7 @@ from raftalloc.core.model.adjustments import (
     BORROWING,
     CONDITIONS_MAX,
     COOLDOWN_MS_MIN,
+    FLEET,
     LIMIT,
     MEASURE_NAMES,
     NOMINAL,
@@ -56,7 +57,6 @@ from raftalloc.core.model.periods import (
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     DURATION_MS_MAX,
-    KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     Vector,
     unit_scale,
@@ -378,12 +378,14 @@ def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Co
     else:  # The share of a resource that is in use.
         maximum = _SHARE_MAX
         kind = message.kind
+    if message.measure == FLEET and is_model_kind(kind):
+        raise InvalidRequest(f"{field}.kind", "cannot be a GPU model", "use fleet.gpu")
     amount = validation.int_in_range(f"{field}.amount", message.amount, 0, maximum)
     return Condition(message.measure, amount, message.below, _parse_kind(f"{field}.kind", kind))
 
 
 def _parse_kind(field: str, kind: str) -> str:
-    if kind and not validation.is_valid_kind(kind):
+    if kind and not (validation.is_valid_kind(kind) or is_model_kind(kind)):
         problem = f"{validation.quote(kind)} is not a valid resource kind"
         raise InvalidRequest(field, problem, "use a kind such as gpu or disk.nvme")
     return kind
@@ -414,7 +416,7 @@ def _parse_step(field: str, message: quotas_pb2.Adjustment) -> int:
 def _parse_bounds(field: str, message: quotas_pb2.Adjustment) -> Vector:
     """Convert the per-kind bounds, or the single bound of a weight rule."""
     if message.target != WEIGHT:
-        return validation.vector(field, message.bounds, KINDS_MAX, 0)
+        return validation.quota_amounts(field, message.bounds)
     if any(name != WEIGHT_KEY for name in message.bounds):
         raise InvalidRequest(
             field, "a weight rule cannot have per-kind bounds", f"use the key {WEIGHT_KEY}"

@@ -67,7 +67,7 @@ class FleetServicer:
         if command.node_id == UNPLACED:
             raise InvalidRequest("node_id", f"{UNPLACED} is reserved", "choose another name")
         check_registration(self._engine.state, call.authority, command)
-        kind_count = len(self._engine.state.kinds)
+        known_kinds = list(self._engine.state.kinds.names)
         before = self._engine.state.fleet.find(command.node_id)
         try:
             outcome = await self._register(command, request.idempotency, call)
@@ -81,11 +81,12 @@ class FleetServicer:
         if self._api_rate_limit and self._engine.state.rules_version >= RULES_2:
             await self._add_rate_limits(request, call)
         node = views.node(self._engine.state, command.node_id)
-        kinds = self._engine.state.kinds.names
         notes = [
-            f"{kind} is a new resource kind. Kinds are never removed; {len(kinds)} of {KINDS_MAX} exist"
-            for kind in kinds[kind_count:]
-            if is_custom_kind(kind) and kind in offered_kinds(command)
+            f"{kind} is a new resource kind. A cluster can use {KINDS_MAX} kinds at a time"
+            for kind in dict.fromkeys(offered_kinds(command))
+            if is_custom_kind(kind)
+            and kind not in known_kinds
+            and kind in self._engine.state.kinds.names
         ]
         if command.provider:
             notes += self._note_pooling(command.node_id, before, call)

@@ -228,6 +228,7 @@ COMMANDS: tuple[Command, ...] = (
         (("capacity.cpu", "1000"),), ("taints",), ("devices",),
     ),
     commands.TakeLead("r2", 7_200_000, step=True),
+    commands.TakeLead("r2", 750, restart=True),
     operations.ConfirmTime(),
     operations.RecordBackup(7),
     commands.CloseSession(10),
@@ -235,7 +236,7 @@ COMMANDS: tuple[Command, ...] = (
 
 EVENTS: tuple[Event, ...] = (
     events.KindDefined("disk.nvme"),
-    events.KindDefined("licence", provider=True),
+    events.KindDefined("licence", provider=True, replaces="browser"),
     events.WeightsSet((("cpu", 4_398_046_511), ("memory", 68_719_476_736))),
     events.NodeRegistered(
         "n1", provider=False, capacity=(("cpu", 64_000), ("gpu", 2000)), devices=("A100", "T4"),
@@ -400,6 +401,7 @@ EVENTS: tuple[Event, ...] = (
     recovery.SchedulingPaused(19),
     recovery.SchedulingResumed(60_000),
     events.LeaderTook("r2", 7_200_000, operations.STEP),
+    events.LeaderTook("r2", 750, restart=True),
     operations.RetentionSuspended(3_888_000_000),
     operations.TimeConfirmed(3_888_000_000),
     operations.BackupRecorded(7),

@@ -70,6 +70,7 @@ def test_values_follow_the_selector():
     unknown = {
         ("queue_depth", "quota=typo"): "no quota typo",
         ("pending_demand", "kind=api_quota.typo"): "it has cpu, memory",
+        ("pending_demand", "kind=browser"): "it has cpu, memory",
         ("utilization", "kind=gpu"): "the fleet has no gpu",
         ("utilization", "kind=gpu,quota=team"): "is 0",
         ("depth", ""): "use one of raftalloc_queue_depth",

@@ -86,6 +86,17 @@ def test_spread_pods_stay_within_a_quota_by_gpu_model(site):
     assert "gpu:a100" in site.await_event("sixth", "Queued")
 
 
+def test_pods_wait_for_a_custom_kind(site):
+    site.add_node()
+    cli(site.system, "node register licences --provider matlab=1")
+    site.add_pod("first", annotations={"custom.matlab": "1"})
+    site.await_binding("first")
+    site.add_pod("second", annotations={"custom.matlab": "1"})
+    assert "matlab" in site.await_event("second", "Queued")
+    site.remove("first")
+    site.await_binding("second")
+
+
 def test_a_late_binding_does_not_displace_another_client(site):
     site.add_node({"pool": "late"})
     site.add_pod("first", containers=listening(1))

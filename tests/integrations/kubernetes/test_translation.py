@@ -125,6 +125,7 @@ def test_pod_priority_maps_to_a_priority_level(value, name):
             for value in ("", "-1", "nan", "1e400", "9" * 100_000, "1/0s", "\0")
         ),
         {"cpu": "1"},
+        {"matlab": "1"},
         {"priority": "critical"},
         {"api_quota": "1", "API-Quota": "2"},
         {"group-size": "2"},
@@ -135,6 +136,12 @@ def test_a_bad_annotation_is_named(notes):
     problem = pod(notes=notes).problem
     assert problem.startswith(f"raftalloc.io/{list(notes)[-1]}")
     assert len(problem) < 300
+
+
+def test_a_custom_kind_comes_from_a_provider():
+    licensed = pod(notes={"custom.matlab": "2"})
+    assert licensed.resources["matlab"] == 2_000
+    assert "matlab" not in licensed.node_resources
 
 
 def test_the_longest_name_gives_a_valid_agent_id():

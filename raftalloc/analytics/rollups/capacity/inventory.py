@@ -240,6 +240,10 @@ class Inventory:
         if is_new and row >= 0:
             self._record_departure(row)
         columns = {self.kinds[kind]: amount for kind, amount in event.capacity}
+        if (added := len(self.kinds) - len(fleet.totals)) > 0:  # Former kinds keep their columns.
+            fleet.totals += [0] * added
+            self.allocated = np.pad(self.allocated, ((0, 0), (0, added)))
+            self.reserved = np.pad(self.reserved, ((0, 0), (0, added)))
         row = fleet.register(event, columns, len(self.kinds))
         if added := len(fleet.is_node) - len(self.used_ms):
             for name in _ROW_ARRAYS:

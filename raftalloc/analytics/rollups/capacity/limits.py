@@ -52,10 +52,10 @@ class QuotaLimits:
         return quota is not None and not (quota.allowance.soft or quota.allowance.burst)
 
     def find_reached(self, need: Need, path: Sequence[str]) -> Blocker | None:
-        """Return the nearest limit that a request would exceed."""
+        """Return the nearest limit that a request would exceed. GPU models are not followed."""
         for name in filter(self.is_firm, reversed(path)):
             for kind, limit in self.quotas[name].limits:
-                amount = need.amount(kind) * need.members
+                amount = dict(need.demand).get(kind, 0) * need.members
                 if amount and self._used[name, kind] + amount > limit:
                     return Blocker(QUOTA, kind, name)
         return None

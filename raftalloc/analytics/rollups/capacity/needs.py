@@ -11,6 +11,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model.blockers import refused_blocker
 from raftalloc.core.model.commands import Allocate, Command, Constraint
 from raftalloc.core.model.events import Queued, Refused
+from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.quantities import Vector
@@ -54,7 +55,7 @@ class Need:
         return encode_nested(self)
 
     def amount(self, kind: str) -> int:
-        return dict(self.demand).get(kind, 0)
+        return dict(self.demand).get(requested_kind(kind), 0)
 
 
 def rejected_requests(

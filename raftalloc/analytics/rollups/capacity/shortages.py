@@ -232,7 +232,7 @@ class Shortages:
         if shortage is None:
             return recorded
         # The fold cannot check a quota's other rules, so they stand until the quota changes.
-        is_limit = recorded.type == blockers.QUOTA and recorded.kind
+        is_limit = recorded.type == blockers.QUOTA and is_kind(recorded.kind)
         is_lifted = (
             recorded.type not in QUOTA_CAUSES
             or (is_limit and self._limits.is_firm(recorded.name))

@@ -12,15 +12,17 @@ from raftalloc.core.model.quantities import Vector
 
 @dataclass(frozen=True, slots=True)
 class KindDefined:
-    """A resource subtype or custom kind was registered for the first time.
+    """A resource subtype, custom kind or GPU model was registered.
 
     Attributes:
         kind: Its name, such as `disk.nvme` or `browser`.
         provider: Whether it is a custom kind that providers supply, instead of nodes.
+        replaces: The unused kind that was removed to make room for it, if any.
     """
 
     kind: str
     provider: bool = False
+    replaces: str = ""
 
 
 @dataclass(frozen=True, slots=True)

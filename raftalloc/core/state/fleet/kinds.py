@@ -1,9 +1,10 @@
 """Assignment of resource kinds to matrix columns.
 
-The nine base kinds always have columns. A subtype, such as `disk.nvme`, permanently takes the next
+The nine base kinds always have columns. A subtype, such as `disk.nvme`, takes the next
 column, up to `KINDS_MAX`, when a node, provider or quota first names it. A custom kind, such as
 `browser`, does so when it is first offered, which also fixes whether nodes or providers supply it.
 A model kind, such as `gpu:a100`, has a column for the quotas' sake, in which no node has capacity.
+At the limit, a new kind takes the column of an unused one (`state.unused_kinds`).
 """
 
 from __future__ import annotations
@@ -43,14 +44,20 @@ class Kinds:
         }
         self._covering: dict[tuple[str, ...], tuple[int, ...]] = {}
 
-    def define(self, kind: str, *, provider: bool = False) -> int:
-        """Assign the next column to a new kind and return it."""
-        assert kind not in self._columns, "kind is already defined"
-        self.names.append(kind)
+    def define(self, kind: str, *, provider: bool = False, replaces: str = "") -> int:
+        """Assign the next column, or that of the kind it `replaces`, to a new kind and return it."""
+        assert kind == replaces or kind not in self._columns, "kind is already defined"
+        if replaces:
+            self.names[self._columns[replaces]] = kind
+            self.custom_on_providers = [
+                each for each in self.custom_on_providers if each != replaces
+            ]
+        else:
+            self.names.append(kind)
         if provider:
             self.custom_on_providers.append(kind)
         self._index()
-        return len(self.names) - 1
+        return self._columns[kind]
 
     def model_columns(self, *models: str) -> tuple[int, ...]:
         """Return the columns of the model kinds that cover any of these models of cards."""

@@ -101,6 +101,10 @@ class Matrix:
             self.weights[kind] = weight
         self.score = score_rows(self.free, self.weights)
 
+    def clear_weight(self, kind: int) -> None:
+        """Reset the weight of a column that has no capacity, and so is part of no score."""
+        self.weights[kind] = 0
+
     def recompute_all(self) -> None:
         """Recompute `free` and `score` after a restore."""
         self.free = np.asfortranarray(self.capacity - self.used - self.held)

@@ -145,6 +145,11 @@ class UsageHistory:
                 offsets = self.offsets[row] = {}
             offsets[kind] = offsets.get(kind, 0) + offset
 
+    def clear_kind(self, kind: int) -> None:
+        """Forget the history of a column that is not in use."""
+        for offsets in self.offsets.values():
+            offsets.pop(kind, None)
+
     def add_subtree(self, row: int, rows: Iterable[int], sign: int) -> None:
         """Add a subtree's history to the ancestors in `rows` (+1), or remove it (-1)."""
         subtree = self.offsets.get(row, {})

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import queue_pb2, quotas_pb2, types_pb2
 from raftalloc.core.model import quantities
+from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.integrations.kubernetes.model.quantities import GIB
 
@@ -84,7 +85,7 @@ def parse_query(metric: str, selector: str) -> Query:
         first_value = value_by_label.setdefault(label, values[0])
         if is_negated or len(values) > 1 or first_value != values[0]:
             raise InvalidRequest(label, "needs exactly one value", f"use {label}=NAME")
-    if "kind" in LABELS[metric] and not quantities.is_valid_kind(value_by_label.get("kind", "")):
+    if "kind" in LABELS[metric] and not is_kind(value_by_label.get("kind", "")):
         problem = (
             f"{value_by_label['kind']!r:.80} is not a kind"
             if "kind" in value_by_label
@@ -156,8 +157,10 @@ class MetricReader:
             return Fraction(sum(total.members for total in selected))
         kind = query.kind
         base = quantities.base_kind(query.kind)
-        if kind != base and not any(kind in total.resources for total in backlog):
-            await self._fetch_fleet_use(kind)  # A misspelled subtype must not read as no demand.
+        if kind not in quantities.BASE_KINDS and not any(
+            kind in total.resources for total in backlog
+        ):
+            await self._fetch_fleet_use(kind)  # A misspelled kind must not read as no demand.
         amount = sum(total.resources.get(kind, 0) for total in selected)
         whole_units = Fraction(amount, quantities.unit_scale(kind))
         # Kubernetes expects memory and disk in bytes.

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
+from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, kind_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import membership, naming, placement_rules
@@ -47,6 +48,7 @@ _PRIORITY_FLOORS: Final = (
 )
 """The lowest Kubernetes priority value of each raftalloc priority. Negative values are low."""
 _PROVIDER_KINDS: Final = [kind for kind in BASE_KINDS if kind_scope(kind) == PROVIDER]
+_CUSTOM_PREFIX: Final = "custom."
 _OTHER_ANNOTATIONS: Final = (
     naming.GROUP_SIZE_ANNOTATION,
     naming.ALLOCATION_ANNOTATION,
@@ -132,9 +134,7 @@ class Pod:
 
     @property
     def node_resources(self) -> dict[str, int]:
-        return {
-            kind: amount for kind, amount in self.resources.items() if kind_scope(kind) != PROVIDER
-        }
+        return {kind: amount for kind, amount in self.resources.items() if not is_provided(kind)}
 
     @property
     def is_managed(self) -> bool:
@@ -297,6 +297,11 @@ def _requests(holder: Object) -> Counter[str]:
     return parse_resource_list(holder.get("resources", {}).get("requests"))
 
 
+def is_provided(kind: str) -> bool:
+    """Return whether a pod takes a kind from a provider, as it does every custom one."""
+    return kind_scope(kind) == PROVIDER or is_custom_kind(kind)
+
+
 def parse_annotations(annotations: Mapping[str, str]) -> dict[str, int]:
     """Return the provider amounts by kind. An unknown annotation in the domain is an error."""
     amounts: dict[str, int] = {}
@@ -304,10 +309,13 @@ def parse_annotations(annotations: Mapping[str, str]) -> dict[str, int]:
         name = key.removeprefix(naming.DOMAIN)
         if name == key or key in _OTHER_ANNOTATIONS:
             continue
-        kind = find_kind(name)
-        if kind is None or kind_scope(kind) != PROVIDER:
+        # The prefix keeps a misspelled annotation from passing as a custom kind.
+        custom = name.removeprefix(_CUSTOM_PREFIX)
+        kind = custom if custom != name and is_custom_kind(custom) else find_kind(name)
+        if kind is None or not is_provided(kind):
             known = [*_PROVIDER_KINDS, "group-size"]
-            remedy = f"{suggest(name, known)}use {', '.join(known)} or a subtype such as api_quota.openai"
+            others = f"a subtype such as api_quota.openai or {_CUSTOM_PREFIX}KIND"
+            remedy = f"{suggest(name, known)}use {', '.join(known)}, {others}"
             raise InvalidRequest(key, "is not a known annotation", remedy)
         if kind in amounts:
             raise InvalidRequest(key, f"sets {kind} a second time", "remove one of the annotations")

@@ -33,9 +33,9 @@ from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ExplainRequest, Expl
 from raftalloc.api.v1.queue_pb2 import QueueSettings
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.bindings import UNPLACED
-from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.rejections import UNKNOWN_KIND
 from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.demand import build_demand, requirements
 from raftalloc.integrations.kubernetes.placement.prediction import Prediction, shape
 from raftalloc.integrations.kubernetes.placement.requests import build_request
@@ -269,7 +269,7 @@ class Handover:
             kind = explanation.blockers[0].kind
             approval.unknown_kinds.append(kind)
             # Only a node's kind can be left out. Each retry drops one, so the recursion ends.
-            can_omit = kind_scope(kind) == NODE and kind in request.resources
+            can_omit = not is_provided(kind) and kind in request.resources
             return can_omit and await self._has_quota(agent, approval)
         if explanation.verdict == ExplainResponse.VERDICT_FITS_NOW:
             return not approval.must_preempt

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.bindings import UNPLACED
-from raftalloc.core.model.quantities import PROVIDER, kind_scope
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
@@ -32,6 +31,7 @@ from raftalloc.core.model.rejections import (
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
+from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.bindings import rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS, monotonic
@@ -238,9 +238,7 @@ class Supervisor:
         """
         granted = dict(allocation.resources)
         wanted = pod.resources
-        provider_amounts = {
-            kind: amount for kind, amount in granted.items() if kind_scope(kind) == PROVIDER
-        }
+        provider_amounts = {kind: amount for kind, amount in granted.items() if is_provided(kind)}
         if pod.problem:  # Its annotations are invalid, so keep the provider amounts as they are.
             wanted = provider_amounts | pod.node_resources
         if wanted == granted or allocation.node_id == UNPLACED:

@@ -16,7 +16,9 @@ export default {
     const result = queryAt("quota", { agent_type: name });
     if (!result.data) return { title: name, content: panel("", loaded(result)) };
     const { quota, settings } = result.data;
-    const offered = [...(queryAt("utilization").data?.kinds ?? []), ...quota.kinds].map(({ kind }) => kind);
+    const fleet = queryAt("utilization").data;
+    const offered = [...(fleet?.kinds ?? []), ...quota.kinds].map(({ kind }) => kind);
+    offered.push(...(fleet?.gpu_models ?? []).map(modelKind).filter((kind) => /^gpu:[a-z0-9./-]+$/.test(kind)));
     const waiting = queryAt("quotas", { with_implicit: true }).data?.waiting_counts[name];
     const reason = obstacle("manage_quotas", { quota: name });
     return {
@@ -36,6 +38,8 @@ export default {
     };
   },
 };
+
+const modelKind = (model) => `gpu:${model.trim().toLowerCase().replace(/[ _-]+/g, "-")}`;
 
 function usage({ kinds }) {
   if (!kinds.length) return empty("This quota has no limits and holds nothing.");

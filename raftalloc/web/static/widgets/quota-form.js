@@ -57,7 +57,7 @@ export function editQuota({ quota, form }, offered) {
 
 function fields(name, kinds, values) {
   const input = (key, props) => textInput({ name: key, value: values[key], ...props });
-  const applies = (key, kind) => key.endsWith("budgets") || !isBilled(kind);
+  const applies = (key, kind) => (key.endsWith("budgets") ? !kind.startsWith("gpu:") : !isBilled(kind));
   const column = ([key, title]) => [title, (kind) => applies(key, kind) && input(`${key}/${kind}`, { "aria-label": `${title} of ${kind}` })];
   return h(
     "div.quota-form",

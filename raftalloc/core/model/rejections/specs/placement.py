@@ -229,7 +229,7 @@ SPECS: Final = (
             Variant(
                 CUSTOM_KIND,
                 "{subject} cannot be on both nodes and providers, and is already on the other",
-                "register it as it was first registered, or use another name",
+                "use another name, or first remove it from its suppliers, quotas and prices",
             ),
             Variant(
                 "provider",

@@ -20,9 +20,9 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.gpu_models import is_model_kind
+from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.periods import COST
-from raftalloc.core.model.quantities import GPU, Vector
+from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
@@ -155,7 +155,7 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
         budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
         limited = [state.kinds.names[column] for column in quotas.effective_limits(row)]
         limited += dict(spec.borrowing + spec.agent_limits)
-        covered = [GPU if is_model_kind(kind) else kind for kind in limited] + budgeted
+        covered = [*map(requested_kind, limited), *budgeted]
         for kind, _ in unreserved.demand:
             if kind in covered or COST in budgeted:
                 return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
