@@ -1,17 +1,19 @@
 """Admit small writes by priority, so that a saturated leader stays responsive.
 
 The event loop serves the calls that it has started in no useful order, so every call is as slow as
-the work in progress is large. Only `ACTIVE_MAX` writes are therefore in progress at a time. The rest
-wait here by rank, at no cost, while urgent calls and renewals go straight through.
+the work in progress is large. Only a window of writes is therefore in progress at a time: about as many
+as the state machine decides in `WINDOW_SECONDS`. The rest wait here by rank, at no cost, while urgent
+calls and renewals go straight through.
 
-A fixed window would leave the leader idle when its disk or its followers are slow. A timer therefore
-admits further calls. It fires at most once per loop iteration, so it adds few to a busy loop.
+The window alone would leave the leader idle when its disk or its followers are slow. A timer therefore
+admits a further call whenever it fires on time, which shows that the loop had little else to do.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.ranks import ESSENTIAL
@@ -21,12 +23,18 @@ from raftalloc.service.leader.backlog import RANK_NAMES
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftalloc.ports import Clock, Timer
+    from raftalloc.ports import Clock
+    from raftalloc.service.fsm.command_cost import CommandCost
 
 Result = TypeVar("Result")
 
+WINDOW_SECONDS: Final = 0.025
+ACTIVE_MIN: Final = 8
+"""A smaller window would spend too much on the fixed cost of log entries."""
 ACTIVE_MAX: Final = 32
+"""Bounds the time spent on parsing and replies, however cheap the decisions are."""
 EXTRA_CALL_SECONDS: Final = 0.001
+IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
 """The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
 RETRY_AFTER_SECONDS: Final = 1.0
@@ -35,21 +43,22 @@ RETRY_AFTER_SECONDS: Final = 1.0
 class Admission:
     """A concurrency limit with one FIFO lane per rank."""
 
-    def __init__(self, clock: Clock, on_shed: Callable[[str], None]) -> None:
+    def __init__(self, clock: Clock, cost: CommandCost, on_shed: Callable[[str], None]) -> None:
         """`on_shed` receives the name of each shed call's rank."""
         self._clock = clock
+        self._cost = cost
         self._on_shed = on_shed
         self._active = 0
         self._lanes: dict[int, OrderedDict[asyncio.Future[None], None]] = {
             rank: OrderedDict() for rank in sorted(RANK_NAMES, reverse=True)
         }
-        self._timer: Timer | None = None
+        self._has_timer = False
 
     async def run(
         self, rank: int, timeout_seconds: float, start: Callable[[], Awaitable[Result]]
     ) -> Result:
         """Await a call in its turn. Raises Overloaded if new work would start too late."""
-        if self._active < ACTIVE_MAX:
+        if self._has_free_slot():
             self._active += 1
         else:
             await self._wait(rank, timeout_seconds * WAIT_SHARE)
@@ -58,11 +67,15 @@ class Admission:
         finally:
             self._leave()
 
+    def _has_free_slot(self) -> bool:
+        window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)
+        return self._active < min(window, ACTIVE_MAX)
+
     async def _wait(self, rank: int, seconds: float) -> None:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._lanes[rank][turn] = None
-        if self._timer is None:
-            self._timer = self._clock.call_later(EXTRA_CALL_SECONDS, self._admit_extra)
+        if not self._has_timer:
+            self._start_timer()
         try:
             async with asyncio.timeout(None if rank == ESSENTIAL else seconds):
                 await turn
@@ -84,13 +97,20 @@ class Admission:
 
     def _leave(self) -> None:
         self._active -= 1
-        if self._active < ACTIVE_MAX:
-            self._admit_next()
+        while self._has_free_slot() and self._admit_next():
+            pass
 
-    def _admit_extra(self) -> None:
-        self._timer = None
-        if self._admit_next():
-            self._timer = self._clock.call_later(EXTRA_CALL_SECONDS, self._admit_extra)
+    def _start_timer(self) -> None:
+        self._has_timer = True
+        due_at = self._clock.monotonic() + EXTRA_CALL_SECONDS
+        self._clock.call_later(EXTRA_CALL_SECONDS, partial(self._on_timer, due_at))
+
+    def _on_timer(self, due_at: float) -> None:
+        self._has_timer = False
+        if self._clock.monotonic() - due_at < IDLE_LATENESS_SECONDS:
+            self._admit_next()
+        if any(self._lanes.values()):
+            self._start_timer()
 
     def _admit_next(self) -> bool:
         """Start the most urgent call, and return whether there was one."""

@@ -355,7 +355,7 @@ def _build_dispatcher(
         leadership=components.leadership,
         forwarder=forwarder,
         auditor=components.audit.auditor,
-        admission=Admission(ports.clock, metrics.record_shed),
+        admission=Admission(ports.clock, components.engine.command_cost, metrics.record_shed),
         bulk_turns=components.proposer.bulk_turns,
         long_polls=long_polls,
         closed_reason=closed_reason,

@@ -36,6 +36,7 @@ from raftalloc.core.model.recovery import SchedulingPaused
 from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
+from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
 from raftalloc.service.fsm.failures import EncodingFailed, EntryFailed
 from raftalloc.service.fsm.gate import Gate
@@ -155,6 +156,7 @@ class Engine:
         """Called with the index of each durable, verified snapshot. Raft may compact up to it."""
         self.has_urgent_calls: Callable[[], bool] = lambda: False
         """Whether a call is in flight that encoding a large entry should not delay."""
+        self.command_cost = CommandCost()
         self.guard = guard or ObserverGuard()
         self._store = store
         self._replica_id = replica_id
@@ -283,6 +285,7 @@ class Engine:
                 f"log entry {index} cannot be read by this version ({error}); "
                 "if another replica runs a newer version, upgrade this one"
             ) from error
+        started = self._clock.monotonic()
         try:
             applied = machine.apply(self.state, entry, index)
         except NewerRules as error:
@@ -291,6 +294,7 @@ class Engine:
             ) from error
         except Exception as error:
             raise EntryFailed(index, error) from error
+        self.command_cost.add(len(entry.envelopes), self._clock.monotonic() - started)
         self._replay_cost.add(applied)
         applied_entry = AppliedEntry(
             index=index,

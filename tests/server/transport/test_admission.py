@@ -11,7 +11,8 @@ from raftalloc.client.handles.keepalive import build_renew_request
 from raftalloc.errors import Overloaded
 from raftalloc.server.rpc import Call
 from raftalloc.server.transport import admission
-from raftalloc.server.transport.admission import ACTIVE_MAX, Admission
+from raftalloc.server.transport.admission import ACTIVE_MAX, ACTIVE_MIN, WINDOW_SECONDS, Admission
+from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.system import SystemClock
 from tests.server.auth.support import HOUR_MS, open_harness, request
 from tools.support.waiting import until
@@ -27,12 +28,13 @@ def _no_extra_calls(monkeypatch):
 class Calls:
     """Calls that stay active until `finish` lets them end, one for each time that it is released."""
 
-    def __init__(self):
+    def __init__(self, clock=None):
+        self.cost = CommandCost()
         self.shed = []
         self.started = []
         self.tasks = []
         self.finish = asyncio.Semaphore(0)
-        self.admission = Admission(SystemClock(), self.shed.append)
+        self.admission = Admission(clock or SystemClock(), self.cost, self.shed.append)
 
     async def __aenter__(self):
         return self
@@ -120,14 +122,58 @@ def test_call_cancelled_around_its_admission_frees_its_slot(run, iterations):
     run(scenario())
 
 
-def test_idle_leader_admits_more_than_the_window(run):
+@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.parametrize(
+    ("commands", "window"), [(1, ACTIVE_MIN), (15.5, 16), (10_000, ACTIVE_MAX)]
+)
+def test_window_follows_the_cost_of_commands(run, commands, window):
     async def scenario():
         async with Calls() as calls:
-            await calls.fill()
-            for number in range(20):
+            calls.cost.add(1, 60.0)
+            for _ in range(200):  # The slow command is forgotten.
+                calls.cost.add(commands, WINDOW_SECONDS)
+            for number in range(2 * ACTIVE_MAX):
                 await calls.start(number, LOW)
-            await until(lambda: len(calls.started) == 20)
-            assert calls.started == list(range(20))
+            assert len(calls.started) == window
+
+    run(scenario())
+
+
+class SteppedClock:
+    """Fires its timers when `advance` is called."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.timers = []
+
+    def monotonic(self):
+        return self.now
+
+    def call_later(self, _seconds, callback):
+        self.timers.append(callback)
+
+    async def advance(self, seconds):
+        self.now += seconds
+        due = self.timers
+        self.timers = []
+        for callback in due:
+            callback()
+        await asyncio.sleep(0)
+
+
+def test_only_an_idle_leader_admits_more_than_the_window(run):
+    async def scenario():
+        clock = SteppedClock()
+        async with Calls(clock) as calls:
+            await calls.fill()
+            for number in range(3):
+                await calls.start(number, LOW)
+            await clock.advance(10 * admission.EXTRA_CALL_SECONDS)
+            assert not calls.started
+            for count in range(1, 4):
+                await clock.advance(admission.EXTRA_CALL_SECONDS)
+                assert calls.started == list(range(count))
+            assert not clock.timers
 
     run(scenario())
 
