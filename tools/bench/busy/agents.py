@@ -40,7 +40,6 @@ from tools.bench.busy import workload
 MODES: Final = ("busy", "queued")
 SPEED_UP: Final = 40
 """Tasks run this many times faster than in `workload`, so that a thousand agents saturate a replica."""
-MEAN_HOLD_SECONDS: Final = 45 / SPEED_UP
 LEASE_SECONDS: Final = 30
 BEGIN: Final = asyncio.Event()
 """Set once the agents have connected, so that handshakes are not part of the load."""
@@ -72,16 +71,21 @@ class Agent:
             "Allocator/OpenSession", opening, allocator_pb2.OpenSessionResponse
         )
         self._session = opened.session
-        tally.connections += 1
-        await BEGIN.wait()
-        await asyncio.sleep(self._rng.uniform(0, 2 * MEAN_HOLD_SECONDS))
         tasks = (workload.draw_task(self._rng, f"{self._name}-{number}") for number in count())
         task = next(tasks)
-        response = await self._allocate(task.request)
+        if self._keeps_queue_full:  # The queue fills before the load begins.
+            response = await self._allocate(task.request)
+            tally.connections += 1
+        else:
+            tally.connections += 1
+            await BEGIN.wait()
+            await asyncio.sleep(task.run_ms / 1000 / SPEED_UP)
+            response = await self._allocate(task.request)
         while True:
             held, is_followed = await self._await_grant(response, task.request.agent_id, tally)
             tally.calls += 1
             renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
+            await BEGIN.wait()
             await self._hold(held, task.run_ms / 1000 / SPEED_UP, is_followed=is_followed)
             task = next(tasks)
             if self._keeps_queue_full:

@@ -64,6 +64,7 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
                 await _connect(generators, load.mode, agents)
         results = []
         for agents, child in zip(load.agents, generators.children, strict=True):
+            await generators.collect()
             await child.call("begin")
             await _warm_up(generators, agents)
             results.append(await _observe(cluster, manager, generators, seconds))
@@ -119,9 +120,9 @@ async def _connect(generators: Generators, mode: str, agents: int) -> None:
 
 
 async def _warm_up(generators: Generators, agents: int) -> None:
-    """Wait until the burst of first requests has passed."""
+    """Wait until half as many tasks as there are agents have started."""
     grants = 0
-    while grants < agents:
+    while grants < agents / 2:
         await asyncio.sleep(0.5)
         grants += (await generators.collect()).calls
 
