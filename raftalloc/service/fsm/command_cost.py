@@ -1,4 +1,7 @@
-"""Estimate how long the state machine takes per command, which a deep queue raises tenfold."""
+"""Estimate the state machine's CPU time per command, which grows with the queue.
+
+Only the admission of calls depends on it, and no decision does.
+"""
 
 from __future__ import annotations
 

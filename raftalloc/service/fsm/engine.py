@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
+from time import thread_time
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -285,7 +286,7 @@ class Engine:
                 f"log entry {index} cannot be read by this version ({error}); "
                 "if another replica runs a newer version, upgrade this one"
             ) from error
-        started = self._clock.monotonic()
+        started = thread_time()
         try:
             applied = machine.apply(self.state, entry, index)
         except NewerRules as error:
@@ -294,7 +295,7 @@ class Engine:
             ) from error
         except Exception as error:
             raise EntryFailed(index, error) from error
-        self.command_cost.add(len(entry.envelopes), self._clock.monotonic() - started)
+        self.command_cost.add(len(entry.envelopes), thread_time() - started)
         self._replay_cost.add(applied)
         applied_entry = AppliedEntry(
             index=index,
