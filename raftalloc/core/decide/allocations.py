@@ -165,10 +165,8 @@ def _queue_or_reject(
     # An alternative demand that only a throttled node blocks is the more useful explanation.
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)
-    # If no supplier has the amounts free, it cannot be a plan that blocks the request.
-    is_short = shortage.code == rejections.NO_CAPACITY and shortage.field.startswith("resources")
-    may_be_held = blocker.has_other_causes or not is_short
-    kept_for_other = check_held(state, queued, demand) if may_be_held else None
+    lacks_room = _lacks_room(queued, blocker, shortage)
+    kept_for_other = None if lacks_room else check_held(state, queued, demand)
     rejection = kept_for_other or shortage
     if not started:
         impossible = check_satisfiable(state, queued, demand)
@@ -182,7 +180,19 @@ def _queue_or_reject(
     queued = replace(
         queued, started=started, blocker=attribute(state, demand, shortage, kept_for_other)
     )
-    return (yield from _enqueue(state, queued, rejection, may_wait=command.wait_ms > 0))
+    result = yield from _enqueue(state, queued, rejection, may_wait=command.wait_ms > 0)
+    waiting = state.queue.requests.get(queued.request_id)
+    if waiting and lacks_room and state.rules.screened_buckets:
+        # Spare the next admission pass a search of the whole fleet for this bucket.
+        state.queue.buckets.block(waiting.slot, buckets.CAPACITY, -1)
+    return result
+
+
+def _lacks_room(queued: Queued, blocker: Blocked, shortage: Rejection) -> bool:
+    """Return whether no supplier has the amounts free, so that neither plans nor the duration matter."""
+    has_one_cause = queued.terms.is_simple and not blocker.has_other_causes
+    is_short = shortage.code == rejections.NO_CAPACITY and shortage.field.startswith("resources")
+    return has_one_cause and is_short
 
 
 def _is_busy(state: State, principal: str, agent_id: str) -> bool:

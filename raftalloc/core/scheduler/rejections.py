@@ -185,20 +185,21 @@ def capacity_rejection(
         rows = nodes
         if (column, amount) in demand.provider_parts:
             rows = np.array(ready_providers(state, demand, column), np.int64)
-        free = fleet.matrix.free[rows, column]
-        if int(free.max(initial=0)) >= amount:
+        free = fleet.matrix.free[:, column].take(rows)
+        free_most = int(free.max(initial=0))
+        if free_most >= amount:
             continue
         kind = state.kinds.names[column]
         numbers = (
             (f"asked.{kind}", amount),
-            (f"free_most.{kind}", int(free.max(initial=0))),
+            (f"free_most.{kind}", free_most),
             # A row's free amount can be negative, which must not reduce the total.
             (f"free.{kind}", exact_sum(np.maximum(free, 0))),
         )
         return Rejection(rejections.NO_CAPACITY, f"resources.{kind}", kind, numbers + counts)
     if demand.gpu:
-        models = fleet.model_mask(demand.models)[nodes]
-        available = max_gpu_available(fleet.device_free[nodes], models, demand.gpu)
+        models = fleet.model_mask(demand.models).take(nodes, axis=0)
+        available = max_gpu_available(fleet.device_free.take(nodes, axis=0), models, demand.gpu)
         if available < demand.gpu:
             devices = (("asked.gpu", demand.gpu), ("free_most.gpu", available))
             return Rejection(rejections.NO_CAPACITY, "gpu_models", "gpu", devices + counts)

@@ -22,13 +22,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.strings import StringPool
 
@@ -373,9 +374,14 @@ class QueueBuckets:
         self.priority[slot] = queued.priority
         self.subpriority[slot] = queued.terms.subpriority
         self.agent_type[slot] = self._types.acquire(queued.agent_type)
-        # The family is the bucket key with all amounts zeroed, numbered through its text.
-        without_amounts = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
-        self.family[slot] = self._families.acquire(repr(self.key_of(without_amounts)))
+        # The family is the bucket key without the amounts, numbered through its text.
+        family = [
+            [kind for kind, _ in queued.demand] if part is queued.demand else part
+            for part in self.key_of(queued)
+        ]
+        if queued.terms == NO_PLACEMENT_SPEC:  # Its text is long.
+            family.remove(queued.terms)
+        self.family[slot] = self._families.acquire(repr(family))
         self.has_alternatives[slot] = bool(queued.terms.alternatives or queued.terms.roles)
         self.has_topology_rules[slot] = queued.terms.has_topology_rules
         self.shortest_ms[slot] = NO_DURATION
