@@ -31,7 +31,8 @@ Groups = dict[tuple[int, ...], Models]
 
 def known_models(state: State) -> list[str]:
     """Return the GPU models of nodes and pool templates, sorted."""
-    templates = (model for pool in state.pools.by_name.values() for model in pool.devices)
+    pools = (*state.pools.by_name.values(), *state.pools.machines.values())
+    templates = (model for pool in pools for model in pool.devices)
     return sorted(dict.fromkeys((*state.fleet.models, *templates)))
 
 

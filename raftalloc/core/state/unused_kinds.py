@@ -45,6 +45,8 @@ def _references(state: State) -> Iterator[Iterable[str]]:
         yield spec.adjusted_kinds
     yield (price.kind for price in state.prices.prices)
     yield from (dict(pool.capacity) for pool in state.pools.by_name.values())
+    yield from (dict(each.capacity) for each in state.pools.machines.values())
+    yield from (dict(each.shares) for each in state.fleet.load_reports.by_row.values())
     yield from (dict(each.event.amounts) for each in state.delegations.by_id.values())
     yield from (dict(each.event.demand) for each in state.reservations.by_id.values())
     yield from (dict(each.event.demand) for each in state.templates.by_id.values())

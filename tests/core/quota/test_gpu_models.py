@@ -59,6 +59,12 @@ def test_any_gpu_takes_unlimited_models_and_then_the_quota():
     assert (rejection.code, rejection.field) == (rejections.QUOTA_EXCEEDED, "resources.gpu:a100")
 
 
+def test_idle_card_of_a_limited_model_beats_one_in_outside_use():
+    report = commands.MeasureNode("small", (), HOUR_MS, busy_devices=0b11)
+    harness = Harness(BIG, SMALL, limit(a100=1), report, allocate(gpu=1_000), allocate(gpu=1_000))
+    assert nodes_granted(harness) == ["big", "small"]
+
+
 def test_other_quotas_are_not_restricted():
     harness = Harness(BIG, limit(a100=0))
     assert harness.submit(allocate("b", gpu=4_000)).status == GRANTED
@@ -113,6 +119,13 @@ def test_waiting_request_starts_on_a_new_model_a_higher_limit_or_a_release(chang
     assert harness.submit(allocate(gpu=1_000, wait_ms=HOUR_MS)).status == QUEUED
     harness.submit(change or commands.Release(*owner_of(harness)))
     assert len(harness.events(Granted)) == 2
+
+
+def test_waiting_request_starts_when_another_kind_is_released():
+    harness = Harness(node("big", (A100,) * 4, cpu=1_000), limit(a100=1), allocate(cpu=1_000))
+    harness.submit(allocate(cpu=1_000, gpu=1_000, wait_ms=HOUR_MS))
+    harness.submit(commands.Release(*owner_of(harness)))
+    assert used(harness) == 1_000
 
 
 def test_backfill_keeps_model_quota_for_an_earlier_request():

@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import RegisterNode, SetQueue, SetQuota
+from raftalloc.core.model.commands import MeasureNode, RegisterNode, SetQueue, SetQuota
 from raftalloc.core.model.costs import Price, SetPrices
 from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.model.pools import SetPool
@@ -48,11 +48,23 @@ def test_new_kind_takes_the_column_and_none_of_the_history():
         [reserve(disk__old=1, start_ms=900_000, duration_ms=1_000)],
         [reserve(disk__old=1, start_ms=0, duration_ms=1_000, trigger="w", wait_ms=9_000)],
         [quota("a", disk__old=1)],
+        [MeasureNode("box", (("disk.old", 1_000),), 9_000)],
         [quota_with("a", nominal=OLD)],
         [SetPrices((Price("disk.old", "", 1),), (), "USD")],
         [SetPool("elastic", ANY_VERSION, capacity=OLD, max_nodes=1)],
     ],
-    ids=["held", "pending", "requeue", "booked", "template", "limit", "nominal", "price", "pool"],
+    ids=[
+        "held",
+        "pending",
+        "requeue",
+        "booked",
+        "template",
+        "limit",
+        "load",
+        "nominal",
+        "price",
+        "pool",
+    ],
 )
 def test_kind_in_use_keeps_its_column(users):
     harness = Harness(*FULL, *users, REMOVE_OLD)

@@ -40,6 +40,7 @@ class Job:
 
     Attributes:
         pod: Its pod template as a gated member of its group. `priority_class` is not applied yet.
+        queue: The value of its queue label, or "".
         membership: The label and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
@@ -56,6 +57,7 @@ class Job:
     pod: ExpectedPod
     version: str
     priority_class: str
+    queue: str
     membership: Object
     is_prepared: bool
     has_own_group: bool
@@ -113,6 +115,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         pod=_project_template(body, membership, cluster),
         version=metadata["resourceVersion"],
         priority_class=pod_spec.get("priorityClassName", ""),
+        queue=metadata.get("labels", {}).get(naming.QUEUE_LABEL, ""),
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=(group or own_group) == own_group,

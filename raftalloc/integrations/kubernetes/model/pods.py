@@ -69,6 +69,7 @@ class Gated:
         preferred_terms: The terms of the preferred node affinity, as written.
         has_constraints: Whether it has hard rules that raftalloc does not model.
         has_preferences: Whether it ranks nodes by soft rules.
+        has_claims: Whether it claims devices through dynamic resource allocation.
     """
 
     is_last_gate: bool
@@ -82,6 +83,7 @@ class Gated:
     preferred_terms: list[Object]
     has_constraints: bool
     has_preferences: bool
+    has_claims: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,6 +365,7 @@ def _project_gated(
         preferred_terms=affinity.get(placement_rules.PREFERRED, []),
         has_constraints=placement_rules.has_constraints(spec),
         has_preferences=placement_rules.has_preferences(metadata, spec),
+        has_claims=bool(spec.get("resourceClaims")),
     )
 
 

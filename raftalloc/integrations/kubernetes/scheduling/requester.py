@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
+from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
 from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements
 from raftalloc.integrations.kubernetes.placement.handover import Handover
@@ -106,6 +108,7 @@ class Requester:
         if delay > 0:
             self.queue.add_after(agent, delay)
             return []
+        await self._warn_of_uncharged(demand.pods)
         await self.handover.consider_early(agent, demand.pods)
         avoided_nodes = self._supervisor.avoided_nodes(demand.pods)
         request = build_request(self._view, agent, demand, avoided_nodes)
@@ -135,6 +138,25 @@ class Requester:
         if demand.key:
             self.back_off(agent)  # This also gives the next attempt a new key.
         return allocations
+
+    async def _warn_of_uncharged(self, pods: Sequence[Pod]) -> None:
+        """Report the settings of pods and their Jobs that look like a charge to a quota, but are none."""
+        for pod in pods:
+            if requirements(pod).has_claims:
+                message = "No quota counts the devices of resourceClaims; request nvidia.com/gpu or amd.com/gpu"
+                self._recorder.record(pod.reference, "ClaimNotCharged", message, warning=True)
+        jobs = {job.pod.uid: job for job in map(self._view.jobs.owner_of, pods) if job}
+        for job in jobs.values():
+            namespace = job.pod.namespace
+            if job.queue.lower() not in ("", "true", namespace) and await self._is_quota(job.queue):
+                message = f"{QUEUE_LABEL} does not select the quota {job.queue}; the Job is charged to {namespace}"
+                self._recorder.record(job.pod.reference, "QueueIsNotQuota", message, warning=True)
+
+    async def _is_quota(self, name: str) -> bool:
+        try:
+            return await is_configured(self._view.client.quotas, name)
+        except (InvalidRequest, Forbidden):
+            return False
 
     async def _await_batch(self) -> None:
         """During a backlog, wait until the current batch of requests is sent."""
