@@ -2,6 +2,9 @@
 
 import ast
 import re
+import shutil
+import subprocess
+import sys
 import tomllib
 
 from raftalloc.cli.registry import load_all
@@ -9,6 +12,20 @@ from scripts.reference import ROOT
 from scripts.reference.pages import walk_commands
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+CLIENT = tomllib.loads((ROOT / "client/pyproject.toml").read_text(encoding="utf-8"))["project"]
+SERVER_LIBRARIES = (
+    *(
+        "aiohttp",
+        "cronsim",
+        "cryptography",
+        "google_crc32c",
+        "grpc_health",
+        "grpc_reflection",
+        "lz4",
+    ),
+    *("msgpack", "numba", "numpy", "prometheus_client", "pysyncobj", "rocksdict", "structlog"),
+    *("uvloop", "yarl"),
+)
 DOCS_PAGE = re.compile(r"docs/\S+\.md")
 
 
@@ -38,3 +55,24 @@ def test_help_and_messages_do_not_cite_uninstalled_docs():
                 if isinstance(node, ast.Constant) and node not in docstrings
             ]
     assert list(filter(DOCS_PAGE.search, texts)) == []
+
+
+def test_client_has_the_same_version_and_extras():
+    assert CLIENT["version"] == PROJECT["version"]
+    assert CLIENT["optional-dependencies"].items() <= PROJECT["optional-dependencies"].items()
+
+
+def test_client_files_need_nothing_of_the_server(tmp_path):
+    for pattern in (ROOT / "client/sources.txt").read_text(encoding="utf-8").split():
+        for path in ROOT.glob(pattern):
+            target = tmp_path / path.relative_to(ROOT)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            (shutil.copytree if path.is_dir() else shutil.copy2)(path, target)
+    program = f"""
+import sys
+sys.modules.update(dict.fromkeys({SERVER_LIBRARIES!r}))
+sys.path.append({str(ROOT / "scripts")!r})
+import check_client
+check_client.check_imports()
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.api.descriptors import is_repeated
+
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
@@ -28,7 +30,7 @@ def to_json(message: Message, *, cli_compatible: bool = False) -> dict[str, Any]
         is_nullable = field.has_presence and (field.message_type or not cli_compatible)
         if is_nullable and not message.HasField(field.name):
             return None
-        if not field.is_repeated:
+        if not is_repeated(field):
             return convert_value(value, field)
         if hasattr(value, "items"):
             return dict(sorted(value.items()))

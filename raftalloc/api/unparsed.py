@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from raftalloc.api.descriptors import is_repeated
 from raftalloc.api.v1 import allocator_pb2
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def first_unknown_field(message: Message) -> int | None:
     remainder = _build_unparsed_type(message.DESCRIPTOR).FromString(data)
     for field, items in remainder.ListFields():
         # Protobuf treats a map entry with extra fields as unknown and omits it from the map.
-        if field.is_repeated and len(items) > _item_count(getattr(message, field.name)):
+        if is_repeated(field) and len(items) > _item_count(getattr(message, field.name)):
             return int(field.number)
         remainder.ClearField(field.name)
     tag = 0
@@ -95,7 +96,7 @@ def _build_unparsed_type(descriptor: Descriptor, *only: str) -> Any:
                 number=original.number,
                 type=_Field.Type.ValueType(original.type),
             )
-            if original.is_repeated or original.message_type is not None:
+            if is_repeated(original) or original.message_type is not None:
                 field.type = _Field.TYPE_BYTES
                 field.label = _Field.LABEL_REPEATED
             elif original.enum_type is not None:

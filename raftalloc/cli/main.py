@@ -10,6 +10,7 @@ import typer
 
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import HELP_OPTIONS, LazyCommandGroup
+from raftalloc.installation import distribution_name
 
 _INTRODUCTION = """Allocate CPU, memory, GPUs and API quota to agents.
 
@@ -36,7 +37,7 @@ def _show_version(wanted: bool) -> None:
     if wanted:
         from importlib.metadata import version
 
-        typer.echo(f"raftalloc {version('raftalloc')}")
+        typer.echo(f"raftalloc {version(distribution_name())}")
         raise typer.Exit
 
 

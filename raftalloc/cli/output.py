@@ -102,8 +102,8 @@ def exit_code_for(error: RaftallocError) -> Exit:
 
 def remedy_for(error: RaftallocError) -> str:
     """Return the suggested remedy for an error, or an empty string."""
-    if isinstance(error, Rejected | InvalidRequest) and error.remedy:
-        return error.remedy
+    if remedy := getattr(error, "remedy", ""):
+        return str(remedy)
     return next((text for kind, text in _DEFAULT_REMEDIES if isinstance(error, kind)), "")
 
 

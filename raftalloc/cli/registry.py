@@ -16,10 +16,11 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
 from raftalloc.cli import aliases, output
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import ConfigError, InvalidRequest, Rejected
+from raftalloc.installation import require_complete
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Collection, Iterator, Mapping
 
 
 class CommandSpec(NamedTuple):
@@ -237,14 +238,33 @@ class LazyCommandGroup(TyperGroup):
         """Expand aliases and parse, noting first whether errors should be printed as JSON."""
         context.obj = aliases.wants_json(args)
         if not context.resilient_parsing:  # Completion must see the words as typed.
-            args = aliases.expand(args, _COMMANDS, lambda name: getattr(load(name), "commands", ()))
+            with _report_missing_server(as_json=context.obj):
+                args = aliases.expand(args, _COMMANDS, _subcommands)
         with report_usage_errors(as_json=context.obj):
             return super().parse_args(context, args)
 
     def invoke(self, context: Any) -> Any:
         """Run the command and report usage errors."""
-        with report_usage_errors(as_json=context.obj):
+        with report_usage_errors(as_json=context.obj), _report_missing_server(as_json=context.obj):
             return super().invoke(context)
+
+
+def _subcommands(name: str) -> Collection[str]:
+    return getattr(load(name), "commands", ())
+
+
+@contextmanager
+def _report_missing_server(*, as_json: bool) -> Iterator[None]:
+    """Under raftalloc-client, replace a failed import with the name of the package to install."""
+    try:
+        yield
+    except ModuleNotFoundError:
+        try:
+            require_complete("this command")
+        except ConfigError as error:
+            output.show_error(error, as_json=as_json)
+            raise typer.Exit(int(output.Exit.USAGE)) from None
+        raise
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import TokenRates, build_price_list
 from raftalloc.client.stubs.prices import update_prices
 from raftalloc.errors import InvalidRequest
+from raftalloc.installation import require_complete
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
@@ -127,6 +128,7 @@ class AnalyticsMixin(UsageMixin):
             Forbidden: The caller may not read the raw log.
         """
         # Only a replay needs the state machine in the client's process.
+        require_complete("a replay")
         from raftalloc.replay.counterfactual.effect import replay_relief
         from raftalloc.replay.counterfactual.source import ClusterSource
 

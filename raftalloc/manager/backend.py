@@ -21,8 +21,8 @@ from raftalloc.config.clients import ENDPOINTS_VARIABLE
 from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
 from raftalloc.config.user import load_saved_connection
 from raftalloc.errors import DataDirectoryError, InvalidRequest
+from raftalloc.installation import require_complete
 from raftalloc.manager.machine_claim import MachineClaim
-from raftalloc.storage.directory import IDENTITY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -68,13 +68,17 @@ def find_cluster(target: Target) -> Target | None:
 
 def _has_embedded_data() -> bool:
     base = Path(Storage().data_dir)
-    return os.path.exists(base / EMBEDDED_REPLICA) or os.path.exists(base / IDENTITY)
+    # An early release stored its data in `base` itself.
+    return os.path.exists(base / EMBEDDED_REPLICA) or os.path.exists(base / "identity.json")
 
 
 def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     """Open the explicit target, else the user's cluster, else the default directory."""
     if cluster := find_cluster(target):
         return ClusterBackend(cluster)
+    require_complete(
+        "an embedded replica", "use a cluster through `raftalloc connect` or endpoints"
+    )
     if target.config_path is not None:
         config = load_config(target.config_path, embedded=True)
         directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)

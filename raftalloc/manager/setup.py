@@ -7,6 +7,7 @@ from pathlib import Path
 
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.config import load_config
+from raftalloc.installation import require_complete
 from raftalloc.manager.base import ManagerBase
 
 _log = logging.getLogger(__name__)
@@ -21,6 +22,7 @@ class SetupMixin(ManagerBase):
         Discovered and elastic nodes and unnamed reservations are left out. So are sections that the
         caller may not read, with a logged warning.
         """
+        require_complete("export_config")
         from raftalloc.config.writer import to_yaml
         from raftalloc.server.setup.sections import export_setup
 
@@ -43,6 +45,7 @@ class SetupMixin(ManagerBase):
             ConfigError: The file is invalid. Nothing was changed.
             Rejected: The cluster rejected a change. Others may have been made.
         """
+        require_complete("apply_config")
         from raftalloc.server.setup.plan import Plan
 
         plan = Plan(load_config(path, {}, embedded=True), prune=prune)

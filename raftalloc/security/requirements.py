@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.security.certificates import parse_certificates
-from raftalloc.security.expiry import describe_expiry, format_date
+from raftalloc.security.expiry import check_dates
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,6 +53,4 @@ def _check_key(info: CertificateInfo, accepted: Sequence[str]) -> str:
 
 
 def _check_dates(info: CertificateInfo, now_s: int) -> str:
-    if now_s < info.not_before_s:
-        return f"is not valid before {format_date(info.not_before_s)}"
-    return describe_expiry(info.not_after_s, now_s) if now_s >= info.not_after_s else ""
+    return check_dates(info.not_before_s, info.not_after_s, now_s)

@@ -13,6 +13,8 @@ import threading
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.installation import distribution_name
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -101,7 +103,7 @@ def _start_exporting(service: str, instance: str) -> Provider | None:
 
         return build_provider(service, instance)
     except ImportError as error:
-        _log.warning("tracing is off: %s; run: pip install 'raftalloc[otel]'", error)
+        _log.warning("tracing is off: %s; run: pip install '%s[otel]'", error, distribution_name())
     except Exception as error:  # noqa: BLE001 - tracing must not prevent allocation
         _log.warning("tracing is off: %s; check the OTEL_* variables", error)
     return None

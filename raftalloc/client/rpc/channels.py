@@ -22,8 +22,9 @@ from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.status import DNS_FAILURES
 from raftalloc.errors import ConfigError, Unavailable
+from raftalloc.installation import is_client_only
 from raftalloc.security.contexts import PemReloader
-from raftalloc.security.expiry import system_time_s
+from raftalloc.security.expiry import check_pem_dates, system_time_s
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
@@ -114,6 +115,8 @@ class ClientCredentials(PemReloader):
     def _check(self, pem: Pem) -> str:
         if not pem.certificate:
             return ""
+        if is_client_only():
+            return check_pem_dates(pem.certificate, system_time_s())
         # `cryptography` is slow to import, so only rotation and failed connections pay for it.
         from raftalloc.security.requirements import check_client
 

@@ -10,6 +10,7 @@ import typer
 from raftalloc.api.v1 import access_pb2
 from raftalloc.cli import output
 from raftalloc.cli.suggestions import closest_quota_names
+from raftalloc.core.model.access import describe_scope
 from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:
@@ -38,6 +39,13 @@ def change(
 def fetch(connection: Connection, principal: str = "") -> access_pb2.ListAccessResponse:
     request = access_pb2.ListAccessRequest(principal=principal)
     return connection.call(lambda client: client.access.list_access(request))
+
+
+def describe_binding(binding: access_pb2.Binding) -> str:
+    """Return `agent`, or `agent for quota team`."""
+    if binding.quota or binding.pool:
+        return f"{binding.role} for {describe_scope(binding.quota, binding.pool)}"
+    return binding.role
 
 
 def warn_about_unknown_scope(connection: Connection, quota: str, pool: str) -> None:

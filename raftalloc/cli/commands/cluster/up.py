@@ -22,6 +22,7 @@ from raftalloc.config import load_config
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.document import Document
 from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.installation import require_complete
 from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:
@@ -92,6 +93,7 @@ def up(
     until Ctrl-C stops it. With --detach, starts only the replicas that are not
     already running, so it is safe to repeat.
     """
+    require_complete("starting a cluster")
     if listen is not None:
         listen_host.check_host(listen)
     cluster = _find_or_create_cluster(directory, config, replicas, any_ports=any_ports)

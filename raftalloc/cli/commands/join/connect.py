@@ -13,7 +13,7 @@ import typer
 
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.cli import output
-from raftalloc.cli.commands.join.invite import describe_binding
+from raftalloc.cli.commands.auth.calls import describe_binding
 from raftalloc.cli.connection import TIMEOUT_SECONDS, Timeout, local_command
 from raftalloc.cli.discovery import find_endpoints
 from raftalloc.client.client import Client
@@ -21,12 +21,20 @@ from raftalloc.config import user
 from raftalloc.config.clients import ENDPOINTS_VARIABLE
 from raftalloc.config.invitation import Invitation, read_invitation
 from raftalloc.core.model.access import REGISTER_NODES
-from raftalloc.errors import ConfigError, Forbidden
-from raftalloc.security.certificates import parse_certificates
-from raftalloc.security.expiry import format_date, system_time_s
+from raftalloc.errors import ConfigError, Forbidden, Unavailable
+from raftalloc.security.expiry import check_pem_dates, system_time_s
 
 if TYPE_CHECKING:
     from raftalloc.security.files import TlsFiles
+
+
+class Unreachable(Unavailable):
+    """No replica of the invitation's cluster answered."""
+
+    remedy = (
+        "check that the cluster is running with --listen and that no firewall blocks its ports; "
+        "if its address or CA has changed, ask for a new invitation"
+    )
 
 
 @local_command
@@ -47,7 +55,10 @@ def connect(
     It replaces any earlier connection, but only if the cluster accepts it.
     """
     invitation = read_invitation(file)
-    _check_dates(invitation, file)
+    if problem := check_pem_dates(invitation.pem.certificate, system_time_s()):
+        raise ConfigError(
+            f"{file}: {problem}; ask for a new invitation, or correct this machine's clock"
+        )
     previous = None
     with suppress(ConfigError):  # Connecting again repairs a damaged connection.
         previous = user.load_saved_connection()
@@ -83,24 +94,16 @@ def disconnect(as_json: bool) -> None:
         output.print_line("disconnected" if existed else "no connection is saved")
 
 
-def _check_dates(invitation: Invitation, file: Path) -> None:
-    certificate = parse_certificates(invitation.pem.certificate, str(file))[0]
-    now_s = system_time_s()
-    if now_s >= certificate.not_after_s:
-        expiry = format_date(certificate.not_after_s)
-        raise ConfigError(f"{file}: expired on {expiry}; ask for a new invitation")
-    if now_s < certificate.not_before_s:
-        start = format_date(certificate.not_before_s)
-        raise ConfigError(f"{file}: is not valid before {start}; check the clocks of both machines")
-
-
 async def _join(
     invitation: Invitation, tls: TlsFiles, timeout: float, *, register: bool
 ) -> tuple[list[str], str]:
     """Return the roles that the cluster grants, and the ID of the registered node or ""."""
     name = invitation.principal
     async with Client(invitation.endpoints, tls=tls, timeout=timeout, token="") as client:
-        grants = (await client.access.who_am_i()).grants
+        try:
+            grants = (await client.access.who_am_i()).grants
+        except Unavailable as error:
+            raise Unreachable(str(error)) from error
         if not grants:
             raise Forbidden(f"{name} no longer has a role; ask for a new invitation")
         if register and not any(REGISTER_NODES in each.permissions for each in grants):

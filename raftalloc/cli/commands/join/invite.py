@@ -11,12 +11,11 @@ import typer
 
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.cli import output
-from raftalloc.cli.commands.auth.calls import fetch, warn_about_unknown_scope
+from raftalloc.cli.commands.auth.calls import describe_binding, fetch, warn_about_unknown_scope
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.config import load_config
 from raftalloc.config.invitation import Invitation
-from raftalloc.core.model.access import describe_scope
 from raftalloc.errors import ConfigError, InvalidRequest
 from raftalloc.security.authority import CA_DAYS, LEAF_DAYS, LOCAL_CLIENT, CertificateAuthority
 from raftalloc.security.expiry import format_date, system_time_s
@@ -103,13 +102,6 @@ def invite(
             note="for other machines, restart it with `raftalloc up --listen HOST` and invite again",
             error=True,
         )
-
-
-def describe_binding(binding: pb.Binding) -> str:
-    """Return `agent`, or `agent for quota team`."""
-    if binding.quota or binding.pool:
-        return f"{binding.role} for {describe_scope(binding.quota, binding.pool)}"
-    return binding.role
 
 
 def _find_config(connection: Connection) -> Config:

@@ -112,7 +112,7 @@ def test_unusable_invitation_changes_nothing(admin, user, local):
         text[: len(text) // 2]: "is damaged",
         text.replace('"agent"', '"admin"'): "is damaged",
         replace(invitation, endpoints=[]).encode(): "is damaged",
-        replace(invitation, certificate=expired.certificate.decode()).encode(): "expired on",
+        replace(invitation, certificate=expired.certificate.decode()).encode(): "has expired",
     }
     for content, problem in contents.items():
         Path("bad.invite").write_text(content)
@@ -121,6 +121,7 @@ def test_unusable_invitation_changes_nothing(admin, user, local):
     Path("bad.invite").write_text(replace(invitation, ca=stranger.ca_path.read_text()).encode())
     error = user("connect bad.invite --timeout 2", Exit.UNAVAILABLE)["error"]
     assert "certificate" in error["message"]
+    assert "new invitation" in error["remedy"]
     error = user("connect dee.invite --register", Exit.FORBIDDEN)["error"]
     assert "--role node" in error["message"]
     assert saved_files() == before
