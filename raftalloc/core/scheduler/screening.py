@@ -62,9 +62,9 @@ def select_placeable(state: State, slots: Column, rows: Column) -> Mask:
     needs = buckets.node_needs_by_kind(slots)
     # Negative free capacity must not block buckets that do not request that kind.
     free = np.maximum([state.fleet.matrix.free[:, kind].take(rows) for kind in kinds], 0)
-    placeable = np.zeros(len(slots), np.bool_)
+    placeable: Mask = np.zeros(len(slots), np.bool_)
     if not 0 < len(rows) <= NODES_PER_STEP:
-        placeable = ~needs.any(axis=0)  # These need no node, so they pass even if none is left.
+        placeable |= ~needs.any(axis=0)  # These need no node, so they pass even if none is left.
         (useful,) = _fits(needs.min(axis=1, keepdims=True), free).ravel().nonzero()
         rows = rows.take(useful)
         free = free.take(useful, axis=1)
@@ -72,7 +72,7 @@ def select_placeable(state: State, slots: Column, rows: Column) -> Mask:
     for first in range(0, len(rows), NODES_PER_STEP):
         fits = _fits(needs, free[:, first : first + NODES_PER_STEP])
         committed = []
-        for index in fits.any(axis=1).nonzero()[0].tolist():
+        for index in np.flatnonzero(fits.any(axis=1)).tolist():
             if committed_left and _is_committed(state, rows.item(first + index)):
                 committed.append(index)
                 committed_left -= 1
