@@ -4,7 +4,7 @@
 the nodes and requests. `--case` selects from:
 
     state_machine   the state machine alone
-    replica         separate agents saturate a replica, and their grants come from the queue
+    replica         separate agents saturate a replica, and the queue stays deep
     overload        the fleet has free capacity, and the agents that saturate a replica are tripled
 """
 
