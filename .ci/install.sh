@@ -49,6 +49,7 @@ install_servers() {
     have curl || packages+=(curl)
     have node npm || packages+=(nodejs npm)
     have ip || packages+=(iproute2)
+    have haproxy || packages+=(haproxy)
     have faketime || packages+=(faketime)
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || packages+=(postgresql)
     [ ${#packages[@]} = 0 ] || apt_get install -y --no-install-recommends "${packages[@]}"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 PATH: Final = "/raftalloc.api.v1.Calls/Multiplex"
+USER_AGENT: Final = "raftalloc"
+"""Marks a client that leaves a replica by itself when that cannot serve. Those before 0.4.0 do not."""
 CALLS_PER_MESSAGE_MAX: Final = 128
 """Bounds the work that one message causes in an event loop iteration."""
 PACKED_BYTES_MAX: Final = 1 << 20

@@ -9,11 +9,14 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.rpc.liveness import LivenessProbe
+from raftalloc.client.rpc.members import check_endpoint, shared_members
+from raftalloc.client.rpc.refresh import MemberRefresher
 from raftalloc.client.rpc.retry import Caller, loop_time
-from raftalloc.client.rpc.routing import Router, check_endpoint
+from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.tokens import resolve_token
 from raftalloc.client.rpc.traced import traced
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
@@ -161,6 +164,11 @@ class Client:
         return self._router.endpoints
 
     @property
+    def addresses(self) -> tuple[str, ...]:
+        """The endpoints, without those that have left the cluster and with the members learned since."""
+        return self._router.addresses
+
+    @property
     def leader(self) -> str:
         """The last known leader address; empty if unknown."""
         return self._router.leader
@@ -204,11 +212,13 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
 
 
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
-    transports: dict[str, GrpcTransport] = {}
+    transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
+    members = shared_members(tuple(addresses), tls)
 
     def connect(address: str) -> Transport:
-        transports[address] = GrpcTransport(address, tls, token)
-        return traced(transports[address], address)
+        transport = transports[address] = GrpcTransport(address, tls, token, members)
+        transport.on_members_lost = refresher.start
+        return traced(transport, address)
 
     if tls is not None and not tls.certificate:
         # Leader hints name the ports that need a certificate, so rely on forwarding instead.
@@ -219,6 +229,8 @@ def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) ->
         probe.connect,
         loop_time,
         is_connected=lambda each: transports[each].is_connected(),
+        members=members,
     )
     probe.attach(router)
+    refresher = MemberRefresher(router, transports)
     return router

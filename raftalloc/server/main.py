@@ -26,6 +26,7 @@ from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import keep_freed_memory, pace_garbage_collection, refreeze_gc
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
+from raftalloc.server.transport.eviction import Evictor
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.http import HttpServer
 from raftalloc.server.transport.wakeups import merge_grpc_wakeups
@@ -120,6 +121,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
     running = await open_replica(
         config, replica.replica_id, ports=ports, directory=directory, on_fatal=_exit_on_fatal
     )
+    evictor = Evictor(ports.clock, config.raft.election_max_ms / 1000)
     grpc_server = GrpcServer(
         running.dispatcher,
         message_bytes=config.limits.message_bytes,
@@ -128,6 +130,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         connections_max=connections_max,
         calls_max=config.limits.concurrent_calls,
         on_handshake=running.metrics.record_handshake,
+        on_refusal=evictor.record_refusal,
     )
     http_server = HttpServer(
         metrics=lambda: running.gate.call(running.metrics.render),
@@ -146,7 +149,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         # Installing a snapshot replaces the state, so the old one must become collectable.
         running.on_snapshot_installed("gc", refreeze_gc)
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
-        await _publish_readiness(stop, running, grpc_server)
+        await _publish_readiness(stop, running, grpc_server, evictor)
     finally:
         for watcher in watchers:
             watcher.cancel()
@@ -202,9 +205,9 @@ async def _listen(
 
 
 async def _publish_readiness(
-    stop: asyncio.Event, running: RunningReplica, grpc_server: GrpcServer
+    stop: asyncio.Event, running: RunningReplica, grpc_server: GrpcServer, evictor: Evictor
 ) -> None:
-    """Publish readiness to the gRPC health service until `stop` is set."""
+    """Publish readiness and the members to clients until `stop` is set."""
     serving = False
     stopped = asyncio.create_task(stop.wait(), name="stop")
     while not stopped.done():
@@ -216,6 +219,10 @@ async def _publish_readiness(
                 "replica is ready" if ready else "replica is not ready",
                 why=running.not_ready_reason(),
             )
+        grpc_server.announce(running.member_addresses if ready else ())
+        if running.is_removed:
+            grpc_server.close_announcing_streams()
+        await evictor.poll(is_ready=ready)
         await asyncio.wait(
             [stopped], timeout=_SERVING_POLL_SECONDS if serving else _NOT_READY_POLL_SECONDS
         )

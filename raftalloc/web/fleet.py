@@ -106,16 +106,17 @@ async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str
     async def fetch_statuses(addresses: list[str]) -> dict[str, admin_pb2.StatusResponse | None]:
         return dict(zip(addresses, await asyncio.gather(*map(try_status, addresses)), strict=True))
 
-    statuses = [each for each in (await fetch_statuses([*client.endpoints])).values() if each]
+    addresses = list(dict.fromkeys(filter(None, (*client.addresses, client.leader))))
+    statuses = [each for each in (await fetch_statuses(addresses)).values() if each]
     if not statuses:
-        raise Unavailable(f"no replica responds at {', '.join(client.endpoints)}")
+        raise Unavailable(f"no replica responds at {', '.join(addresses)}")
     by_id = {status.replica_id: status for status in statuses}
     members = max(statuses, key=lambda status: status.applied_index).replicas
     others = await fetch_statuses(
         [
             member.address
             for member in members
-            if member.replica_id not in by_id and member.address not in client.endpoints
+            if member.replica_id not in by_id and member.address not in addresses
         ]
     )
     return [

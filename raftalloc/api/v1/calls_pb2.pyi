@@ -132,6 +132,7 @@ class MultiplexResponse(_message.Message):
     MESSAGE_BYTES_MAX_FIELD_NUMBER: _builtins.int
     CLOSING_FIELD_NUMBER: _builtins.int
     ACCEPTS_FORWARDED_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     message_bytes_max: _builtins.int
     """In the first message, the size limit of a MultiplexRequest."""
     closing: _builtins.bool
@@ -142,6 +143,12 @@ class MultiplexResponse(_message.Message):
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnaryResult]:
         """The results of finished calls, in any order. A cancelled call may have none."""
 
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The gRPC addresses of the cluster's members, as `host:port`. A replica that is ready sends them
+        at the start and whenever they change. Otherwise empty.
+        """
+
     def __init__(
         self,
         *,
@@ -149,10 +156,11 @@ class MultiplexResponse(_message.Message):
         message_bytes_max: _builtins.int = ...,
         closing: _builtins.bool = ...,
         accepts_forwarded: _builtins.bool = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_forwarded", b"accepts_forwarded", "closing", b"closing", "message_bytes_max", b"message_bytes_max", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_forwarded", b"accepts_forwarded", "closing", b"closing", "members", b"members", "message_bytes_max", b"message_bytes_max", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

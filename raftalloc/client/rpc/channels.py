@@ -18,6 +18,7 @@ from urllib.parse import unquote
 import grpc
 
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
+from raftalloc.api.multiplex import USER_AGENT
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.status import DNS_FAILURES
@@ -37,6 +38,7 @@ DNS_RETRY_S: Final = 1.0
 
 CONNECTION_OPTIONS: Final = (
     *FLOW_CONTROL_OPTIONS,
+    ("grpc.primary_user_agent", USER_AGENT),
     # Ignore proxy environment variables, which would also capture local traffic.
     ("grpc.enable_http_proxy", 0),
     # Only the client's own retry loop knows whether a call is idempotent.
@@ -53,6 +55,12 @@ CONNECTION_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 10_000),
 )
+_REDIAL_OPTIONS: Final = {
+    # Otherwise a new channel could share the old connection.
+    "grpc.use_local_subchannel_pool": 1,
+    # Otherwise a name with several addresses would lead to the same one again.
+    "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
+}
 
 _UNKNOWN_CA: Final = (
     "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"
@@ -148,6 +156,9 @@ class Channel:
         self.raw = raw
         self.pem = pem
         self.users = 0
+        self.is_abandoned = False
+        self.calls: weakref.WeakSet[grpc.aio.Call] = weakref.WeakSet()
+        """The calls that `abandon` cancels."""
         self._on_idle = on_idle
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
 
@@ -165,6 +176,12 @@ class Channel:
         if path not in self._methods:
             self._methods[path] = self.raw.unary_unary(path)
         return self._methods[path]
+
+    def abandon(self) -> None:
+        """Cancel the calls on a connection that has gone silent."""
+        self.is_abandoned = True
+        for call in list(self.calls):
+            call.cancel()
 
     def is_connected(self) -> bool:
         """Return whether the connection is open, and start opening it otherwise."""
@@ -218,11 +235,21 @@ class SecureChannels:
     def reconnect(self, dead: Channel) -> None:
         """Replace a channel whose connection has gone silent, which gRPC notices much later."""
         if dead is self._current and not self.renew():
-            # Otherwise the new channel could share the old connection.
-            self._options = tuple(
-                {**dict(self._options), "grpc.use_local_subchannel_pool": 1}.items()
-            )
-            self._switch_to(self._open())
+            self.adopt(self.dial(), replacing=dead)
+
+    def dial(self) -> Channel:
+        """Open a channel with a connection of its own. Unless adopted, it closes after its `with` block."""
+        self._options = tuple((dict(self._options) | _REDIAL_OPTIONS).items())
+        channel = self._open()
+        self._retired.add(channel)
+        return channel
+
+    def adopt(self, dialed: Channel, *, replacing: Channel) -> None:
+        """Use a channel from `dial` for new calls, unless `replacing` has been replaced meanwhile."""
+        if replacing is self._current:
+            self._retired.remove(dialed)
+            self._retire(self._renewed)
+            self._switch_to(dialed)
 
     def renew(self) -> bool:
         """Switch at once if the TLS files have changed, and return whether they had."""

@@ -85,6 +85,7 @@ class LivenessProbe:
     def attach(self, router: Router) -> None:
         """Set the router that supplies endpoints and receives leader changes."""
         self._router = router
+        router.before_close.append(self.close)
 
     def connect(self, address: str) -> Transport:
         """Create a monitored transport to a replica."""
@@ -117,6 +118,19 @@ class LivenessProbe:
             raise OutcomeUnknown(
                 f"{address} is not responding and another replica is now the leader"
             ) from error
+
+    async def disconnect(self, address: str) -> None:
+        """Forget a replica whose transport is closing."""
+        for by_address in (
+            self._transports,
+            self._in_flight,
+            self._patient,
+            self._stream_reads,
+            self._last_response_at,
+            self._next_probe_at,
+        ):
+            by_address.pop(address, None)
+        await _cancel_and_wait([task for key, task in self._probes.items() if address in key])
 
     async def close(self) -> None:
         """Stop probing, even if calls are still in flight."""
@@ -165,13 +179,13 @@ class LivenessProbe:
 
     def _probe_stream(self, silent: str) -> None:
         assert self._router is not None
-        if self._router.endpoints != (silent,):
+        if self._router.addresses != (silent,):
             self._start_query(silent, silent, self._ask_itself)
 
     def _probe_peers(self, silent: str) -> None:
         """Query each peer on its own, so that one that is also silent delays no other."""
         assert self._router is not None
-        for peer in self._router.endpoints:
+        for peer in self._router.addresses:
             if peer != silent:
                 self._start_query(silent, peer, partial(self._ask_peer, peer))
 
@@ -295,7 +309,7 @@ class _MonitoredTransport:
         return self._monitor(responses) if method.endswith(_RESUMABLE_STREAMS) else responses
 
     async def close(self) -> None:
-        await self._probe.close()
+        await self._probe.disconnect(self._address)
         await self.inner.close()
 
     async def _monitor(self, responses: AsyncIterator[Response]) -> AsyncIterator[Response]:

@@ -77,11 +77,17 @@ class CallStream:
     """The client's side of one stream. After it ends, open another."""
 
     def __init__(
-        self, channel: Channel, credentials: Sequence[tuple[str, str]], on_dead: Callable[[], None]
+        self,
+        channel: Channel,
+        credentials: Sequence[tuple[str, str]],
+        on_dead: Callable[[], None],
+        on_members: Callable[[Sequence[str]], None] = lambda _: None,
     ) -> None:
         """Start opening the stream. `on_dead` is called if a ping goes unanswered."""
         self.channel = channel
         self.accepts_forwarded = False
+        self.has_announced_members = False
+        self.is_dead = False
         self._loop = asyncio.get_running_loop()
         self.reopen_at = math.inf
         """The event-loop time from which a new stream should replace this one."""
@@ -95,6 +101,7 @@ class CallStream:
         self._opened = asyncio.Event()
         self._error: grpc.aio.AioRpcError | None = None
         self._on_dead = on_dead
+        self._on_members = on_members
         self._pinger = Pinger(self._ping, self._abandon)
         self._linger: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
@@ -188,6 +195,7 @@ class CallStream:
         self._wake.set()
 
     def _abandon(self) -> None:
+        self.is_dead = True
         self._fail_sent("the connection is not responding")
         self.retire()
         self._on_dead()
@@ -200,6 +208,7 @@ class CallStream:
             PATH, MultiplexRequest.SerializeToString, MultiplexResponse.FromString
         )
         stream = start(metadata=tuple(credentials))
+        self.channel.calls.add(stream)
         writer = asyncio.create_task(self._write(stream), name="multiplex-writer")
         try:
             async for message in stream:
@@ -233,6 +242,9 @@ class CallStream:
             self._message_bytes_max = max(usable, 0)
             self.accepts_forwarded = message.accepts_forwarded
             self._opened.set()
+        if message.members:
+            self.has_announced_members = True
+            self._on_members(message.members)
         for result in message.results:
             call = self._sent.pop(result.id, None)
             if call is not None and not call.future.done():

@@ -312,9 +312,12 @@ class Caller:
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         deadline = loop_time() + seconds
         metadata = ((READ, "any"),) if not is_write and (stale or self._stale) else ()
-        retries_left = 0 if address else len(self._router.endpoints) - 1
+        retries_left = 0 if address else len(self._router.addresses) - 1
+        tried: set[str] = set()
         while True:
             target = address or self._router.pick()
+            is_extra = target not in self._router.addresses and target not in tried
+            tried.add(target)
             try:
                 response, trailing = await self._send_to(
                     target, method, request, response_type, deadline, metadata=metadata
@@ -324,8 +327,8 @@ class Caller:
                 is_unknown = isinstance(error, OutcomeUnknown)
                 if is_unknown and (is_write or loop_time() >= deadline):
                     raise
-                if not address and target not in self._router.endpoints:
-                    continue  # A reported leader was tried in addition to the endpoints.
+                if not address and is_extra:
+                    continue  # A reported leader or a removed endpoint was tried in addition.
                 if not retries_left:
                     if is_unknown:
                         raise Unavailable(str(error)) from error

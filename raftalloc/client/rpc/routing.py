@@ -5,23 +5,29 @@ failed address is avoided for `AVOID_S` even if reported as leader, because foll
 a dead leader until the next election. The exception is one that only lacked a leader, and may have
 been elected since. A leader that is not a configured endpoint is used only once a connection to it
 is open: behind a load balancer, it may be unreachable.
+
+The other members take over from an endpoint that has failed or left the cluster, until they fail too.
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.rpc.members import Members, is_endpoint
 from raftalloc.client.rpc.status import LEADER
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from raftalloc.client.rpc.transport import Transport
 
 AVOID_S: Final = 0.5
+AVOID_REMOVED_S: Final = 5.0
+"""A removed endpoint is still tried now and then, because the cluster may be restored there."""
 ADDRESSES_MAX: Final = 32
-"""Number of transports at which hints naming new leader addresses are ignored."""
+"""Number of transports at which the oldest one to a former member is closed."""
 
 
 class Router:
@@ -35,6 +41,7 @@ class Router:
         *,
         follows_hints: bool = True,
         is_connected: Callable[[str], bool] = lambda _: True,
+        members: Members | None = None,
     ) -> None:
         """Take addresses in preference order, a transport factory and a monotonic clock.
 
@@ -49,11 +56,16 @@ class Router:
         self._now = now
         self._follows_hints = follows_hints
         self._is_connected = is_connected
+        self._members = members or Members(endpoints)
+        self._seen_members: tuple[str, ...] = ()
         self._transports: dict[str, Transport] = {}
+        self._closing: set[asyncio.Task[None]] = set()
         self._avoid_until: dict[str, float] = {}
         self._leaderless: set[str] = set()
         self._next = 0
         self.leader = ""
+        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        """Stop whatever could open another transport."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -61,9 +73,22 @@ class Router:
         return tuple(self._endpoints)
 
     @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses that lead to the cluster now: the endpoints, as its members have changed."""
+        members = self._members
+        current = [endpoint for endpoint in self._endpoints if not members.is_removed(endpoint)]
+        learned = self._learned() if members.direct_endpoints else ()
+        return (*current, *learned) or self.endpoints
+
+    @property
+    def candidates(self) -> tuple[str, ...]:
+        """Like `addresses`, but also with members that may be unreachable from here."""
+        return tuple(dict.fromkeys((*self.addresses, *self._learned())))
+
+    @property
     def followers(self) -> tuple[str, ...]:
-        """Non-leader endpoints with no recent failure; empty if the leader is unknown."""
-        others = (endpoint for endpoint in self._endpoints if endpoint != self.leader)
+        """Non-leader addresses with no recent failure; empty if the leader is unknown."""
+        others = (address for address in self.addresses if address != self.leader)
         return (
             tuple(endpoint for endpoint in others if not self._failed_recently(endpoint))
             if self.leader
@@ -74,27 +99,59 @@ class Router:
         """Return the leader or else the current endpoint, avoiding recent failures."""
         if self.leader and not self._failed_recently(self.leader):
             return self.leader
-        for offset in range(len(self._endpoints)):
-            endpoint = self._endpoints[(self._next + offset) % len(self._endpoints)]
-            if not self._failed_recently(endpoint):
-                return endpoint
-        return self._endpoints[self._next % len(self._endpoints)]
+        return self._pick_replica()
 
     def pick_any(self) -> str:
         """Return an endpoint for a stale read, in round-robin order."""
         self._next = (self._next + 1) % len(self._endpoints)
-        for offset in range(len(self._endpoints)):
-            endpoint = self._endpoints[(self._next + offset) % len(self._endpoints)]
-            if not self._failed_recently(endpoint):
-                return endpoint
-        return self._endpoints[self._next]
+        return self._pick_replica()
+
+    def _pick_replica(self) -> str:
+        """Return the current endpoint or, if its last call failed, the member that failed longest ago."""
+        self._avoid_removed()
+        rotation = self._endpoints[self._next :] + self._endpoints[: self._next]
+        usable = (endpoint for endpoint in rotation if not self._failed_recently(endpoint))
+        endpoint = next(usable, None) or min(rotation, key=self._avoid_until.__getitem__)
+        if endpoint not in self._avoid_until:
+            return endpoint
+        reachable = [
+            member
+            for member in self._learned()
+            if self._members.direct_endpoints or self.is_direct(member)
+        ]
+        return min((*reachable, endpoint), key=lambda address: self._avoid_until.get(address, 0.0))
+
+    def _learned(self) -> list[str]:
+        """Return the members that are not configured."""
+        members = self._members.addresses if self._follows_hints else ()
+        return [member for member in members if member not in self._endpoints]
+
+    def _avoid_removed(self) -> None:
+        if self._seen_members != self._members.addresses:
+            self._seen_members = self._members.addresses
+            for endpoint in filter(self._members.is_removed, self._endpoints):
+                self._avoid_until[endpoint] = self._now() + AVOID_REMOVED_S
 
     def transport(self, address: str) -> Transport:
         """Return the transport for an address, creating it on first use."""
         transport = self._transports.get(address)
         if transport is None:
+            if len(self._transports) >= ADDRESSES_MAX:
+                self._close_oldest_unused()
             transport = self._transports[address] = self._connect(address)
         return transport
+
+    def _close_oldest_unused(self) -> None:
+        in_use = {*self._endpoints, *self._members.addresses, self.leader}
+        address = next((address for address in self._transports if address not in in_use), None)
+        if address is not None:
+            self._avoid_until.pop(address, None)
+            self._leaderless.discard(address)
+            task = asyncio.create_task(
+                self._transports.pop(address).close(), name="close-transport"
+            )
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
     def record_response(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
         """Mark the address healthy and apply the leader hint in the trailing metadata."""
@@ -104,14 +161,14 @@ class Router:
             self.set_leader(leader)
 
     def set_leader(self, leader: str) -> None:
-        """Accept a leader hint, unless it is malformed or would exceed `ADDRESSES_MAX`."""
+        """Accept a leader hint, unless it is malformed."""
         if leader in self._leaderless:
             self._leaderless.remove(leader)
             self._avoid_until.pop(leader, None)
         if leader == self.leader or not self._follows_hints:
             return
-        known = leader in self._transports or leader in self._endpoints
-        if known or (len(self._transports) < ADDRESSES_MAX and is_endpoint(leader)):
+        if leader in self._endpoints or is_endpoint(leader):
+            self._members.add(leader)
             self.leader = leader if self.is_direct(leader) else ""
 
     def is_direct(self, address: str) -> bool:
@@ -126,7 +183,8 @@ class Router:
     def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
-        self._avoid_until[address] = self._now() + AVOID_S
+        avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
+        self._avoid_until[address] = self._now() + avoid_s
         if self.leader == address:
             self.leader = ""
         if self._endpoints[self._next % len(self._endpoints)] == address:
@@ -134,30 +192,14 @@ class Router:
 
     async def close(self) -> None:
         """Close every transport."""
+        for stop in self.before_close:
+            await stop()
         transports = list(self._transports.values())
         self._transports = {}
         for transport in transports:
             await transport.close()
+        await asyncio.gather(*self._closing)
 
     def _failed_recently(self, address: str) -> bool:
         until = self._avoid_until.get(address)
         return until is not None and self._now() < until
-
-
-def is_endpoint(text: str) -> bool:
-    """Check that `text` has the form host:port."""
-    host, colon, port = text.rpartition(":")
-    if not (host and colon and port.isascii() and port.isdigit() and len(port) <= 5):
-        return False
-    return 0 < int(port) < 65536 and all(c.isalnum() or c in ".-_:[]" for c in host)
-
-
-def check_endpoint(text: str) -> str:
-    """Return a valid host:port address, or raise `InvalidRequest`."""
-    if not isinstance(text, str) or not is_endpoint(text):
-        raise InvalidRequest(
-            "endpoints",
-            f"{text!r} is not a valid address",
-            'use host:port, such as "127.0.0.1:7001"',
-        )
-    return text

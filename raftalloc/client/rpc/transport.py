@@ -9,21 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
-from raftalloc.client.rpc.status import ERROR, PING_AFTER, from_rpc_error, parse_trailers
+from raftalloc.client.rpc.redial import Redialer
+from raftalloc.client.rpc.retry import UNHURRIED_DELAY_S
+from raftalloc.client.rpc.status import DELAY, ERROR, PING_AFTER, from_rpc_error, parse_trailers
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
 from raftalloc.errors import OutcomeUnknown, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 
+    from raftalloc.client.rpc.members import Members
     from raftalloc.client.rpc.multiplex import Result
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
@@ -33,7 +37,7 @@ Response = TypeVar("Response", bound=Message)
 RECEIVE_BYTES_MAX: Final = 64 << 20
 """The response to a batch of 10,000 can exceed the 4 MiB limit on requests."""
 OPEN_TIMEOUT_S: Final = 5.0
-
+_UNWATCHED: Final = nullcontext()
 
 _OPTIONS: Final = (
     *CONNECTION_OPTIONS,
@@ -104,10 +108,17 @@ class Transport(Protocol):
 class GrpcTransport:
     """A gRPC `Transport` that connects lazily, in the event loop of its first call."""
 
-    def __init__(self, address: str, tls: TlsFiles | None = None, token: str | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        tls: TlsFiles | None = None,
+        token: str | None = None,
+        members: Members | None = None,
+    ) -> None:
         """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica.
 
-        `token` defaults to `RAFTALLOC_TOKEN`. Pass "" to send none.
+        `token` defaults to `RAFTALLOC_TOKEN`. Pass "" to send none. With `members`, the transport keeps
+        them current, and redials an address that may be a load balancer.
         """
         token = resolve_token(token)
         if token and tls is None:
@@ -115,6 +126,10 @@ class GrpcTransport:
         self._credentials = (("authorization", f"Bearer {token}"),) if token else ()
         self.address = address
         self._channels = SecureChannels(address, tls, _OPTIONS)
+        self._members = members
+        self.on_members_lost: Callable[[], None] = lambda: None
+        """Called when a stream that announced the members has ended."""
+        self._redialer = Redialer(self._channels)
         self._streams: list[CallStream] = []
         """The current stream comes last. The others are finishing their calls."""
         self._channel: Channel | None = None
@@ -135,21 +150,28 @@ class GrpcTransport:
         result = None
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
-        ping_after = float(dict(metadata).get(PING_AFTER, 0)) if metadata else 0
+        options = dict(metadata)
+        ping_after = float(options.get(PING_AFTER, 0))
+        # A long poll has pings instead, and the renewal of a long lease can wait for its timeout.
+        is_patient = ping_after or float(options.get(DELAY, 0)) >= UNHURRIED_DELAY_S
         while result is None:
             with self._get_channel() as channel:
                 try:
                     if ping_after:
                         self._open_stream(channel, at_once=True)
                         await self._streams[-1].wait_open(min(2 * ping_after, OPEN_TIMEOUT_S))
-                    if self._streams and is_multiplexed(method):
-                        result = await self._streams[-1].call(
-                            method, data, deadline - now(), metadata
-                        )
-                    if result is None:
-                        result = await self._call_alone(
-                            method, data, deadline - now(), metadata, channel
-                        )
+                    with _UNWATCHED if is_patient else self._watch():
+                        if self._streams and is_multiplexed(method):
+                            result = await self._streams[-1].call(
+                                method, data, deadline - now(), metadata
+                            )
+                        if result is None and not channel.is_abandoned:
+                            result = await self._call_alone(
+                                method, data, deadline - now(), metadata, channel
+                            )
+                except asyncio.CancelledError:
+                    self._raise_if_abandoned(channel)
+                    raise
                 except grpc.aio.AioRpcError as error:
                     is_renewed = self._channels.recover(channel, error)
                     converted = self._convert_error(error)
@@ -177,8 +199,9 @@ class GrpcTransport:
         call = channel.unary(method)(
             data, timeout=timeout, metadata=(*self._credentials, *metadata)
         )
+        channel.calls.add(call)
         result = await call, parse_trailers(await call.trailing_metadata())
-        if is_multiplexed(method) and channel is self._channel:
+        if (self._members or is_multiplexed(method)) and channel is self._channel:
             self._open_stream(channel)
         return result
 
@@ -186,7 +209,41 @@ class GrpcTransport:
         if not self._streams or self._streams[-1].needs_replacing(at_once=at_once):
             self._streams = [stream for stream in self._streams if not stream.task.done()]
             reconnect = partial(self._channels.reconnect, channel)
-            self._streams.append(CallStream(channel, self._credentials, reconnect))
+            stream = CallStream(channel, self._credentials, reconnect, self._on_members)
+            stream.task.add_done_callback(lambda _: self._on_stream_end(stream))
+            self._streams.append(stream)
+
+    def _on_stream_end(self, stream: CallStream) -> None:
+        # A cancelled task means a shutdown, unless the connection was found dead.
+        is_shutdown = self._closed or (stream.task.cancelled() and not stream.is_dead)
+        if stream.has_announced_members and not is_shutdown:
+            self.on_members_lost()
+
+    @property
+    def receives_members(self) -> bool:
+        """Whether an open stream has announced the members, and so will announce changes."""
+        return any(each.has_announced_members and not each.task.done() for each in self._streams)
+
+    def request_members(self) -> None:
+        """Open a stream without a call."""
+        self._open_stream(self._get_channel())
+
+    def _on_members(self, addresses: Sequence[str]) -> None:
+        if self._members is not None:
+            self._members.replace(addresses)
+
+    @property
+    def _may_be_balanced(self) -> bool:
+        return self._members is not None and not self._members.is_replica(self.address)
+
+    def _watch(self) -> AbstractContextManager[None]:
+        return self._redialer if self._may_be_balanced else _UNWATCHED
+
+    def _raise_if_abandoned(self, channel: Channel) -> None:
+        """Tell a call that `Channel.abandon` has cancelled from a cancellation of the caller."""
+        task = asyncio.current_task()
+        if channel.is_abandoned and task is not None and not task.cancelling():
+            raise OutcomeUnknown(f"{self.address}: the connection is not responding") from None
 
     async def stream(
         self,
@@ -207,10 +264,8 @@ class GrpcTransport:
         call = send(request, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             with channel:
-                async for response in call:
+                while (response := await self._read(channel, call)) is not None:
                     yield response
-        except grpc.aio.AioRpcError as error:
-            raise self._convert_stream_error(channel, error) from error
         finally:
             call.cancel()
 
@@ -233,12 +288,29 @@ class GrpcTransport:
         call = send(requests, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             with channel:
-                async for response in call:
+                while (response := await self._read(channel, call)) is not None:
                     yield response
-        except grpc.aio.AioRpcError as error:
-            raise self._convert_stream_error(channel, error) from error
         finally:
             call.cancel()
+
+    async def _read(
+        self,
+        channel: Channel,
+        call: grpc.aio.UnaryStreamCall[Any, Response] | grpc.aio.StreamStreamCall[Any, Response],
+    ) -> Response | None:
+        """Return a stream's next response, or None at its end."""
+        channel.calls.add(call)
+        try:
+            with self._watch():
+                response = await anext(aiter(call), None)
+        except asyncio.CancelledError:
+            self._raise_if_abandoned(channel)
+            raise
+        except grpc.aio.AioRpcError as error:
+            raise self._convert_stream_error(channel, error) from error
+        if self._members and channel is self._channel:
+            self._open_stream(channel)
+        return response
 
     async def close(self) -> None:
         """Close the channels and abort calls in flight."""
@@ -249,6 +321,7 @@ class GrpcTransport:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._redialer.close()
         await self._channels.close()
 
     def is_connected(self) -> bool:
@@ -279,6 +352,10 @@ class GrpcTransport:
     def _convert_error(self, error: grpc.aio.AioRpcError) -> RaftallocError:
         """Convert an RPC error. On connection failure, diagnose the TLS setup."""
         is_from_replica = ERROR in parse_trailers(error.trailing_metadata())
+        is_refusal = is_from_replica and error.code() is grpc.StatusCode.UNAVAILABLE
+        is_timeout = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        if (is_refusal or is_timeout) and self._may_be_balanced:
+            self._redialer.record_refusal()
         if error.code() is grpc.StatusCode.UNAVAILABLE and not is_from_replica:
             if mismatch := self._channels.diagnose_hostname(error.details() or ""):
                 return mismatch

@@ -158,7 +158,7 @@ class LogReader:
         self, request: events_pb2.ReadRequest, error: Compacted
     ) -> events_pb2.ReadResponse:
         """Replicas prune separately, and a replaced one copies its history in the background."""
-        for endpoint in self._client.endpoints:
+        for endpoint in self._client.addresses:
             with suppress(Unavailable, OutcomeUnknown):
                 try:
                     return await self._client.events.read(request, endpoint=endpoint)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc
@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha import reflection
 
 from raftalloc.api import multiplex
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
-from raftalloc.errors import Unauthenticated
+from raftalloc.errors import Overloaded, Unauthenticated, Unavailable
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.security.serials import read_serial_and_expiry
 from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
@@ -65,6 +65,7 @@ class GrpcServer:
         connections_max: int = CONNECTIONS_MAX,
         calls_max: int = 0,
         on_handshake: Callable[[], None] = lambda: None,
+        on_refusal: Callable[[str], None] = lambda _: None,
     ) -> None:
         """Configure the server.
 
@@ -78,11 +79,15 @@ class GrpcServer:
             calls_max: The limit on concurrent calls. One connection can carry twice as many, so
                 that calls are shed by priority instead of waiting in order at the client.
             on_handshake: Called on a gRPC thread when a TLS handshake starts.
+            on_refusal: Called with the peer's address when a client that does not redial by itself
+                is told to try another replica.
         """
         self._dispatcher = dispatcher
         self._tls_files = tls
         self._cluster_id = cluster_id
         self._on_handshake = on_handshake
+        self._on_refusal = on_refusal
+        self._members: tuple[str, ...] = ()
         self._message_bytes = message_bytes
         self._call_streams: set[CallStream] = set()
         self._is_stopping = False
@@ -146,6 +151,19 @@ class GrpcServer:
         for name in ("", *self._service_names):
             await self._health.set(name, status)
 
+    def announce(self, members: tuple[str, ...]) -> None:
+        """Tell current and future clients the members' addresses. Pass none while they may be outdated."""
+        if members != self._members:
+            self._members = members
+            for stream in self._call_streams if members else ():
+                stream.announce(members)
+
+    def close_announcing_streams(self) -> None:
+        """End the streams that expect announcements, so that idle clients get them elsewhere."""
+        for stream in self._call_streams:
+            if stream.members:
+                stream.close()
+
     async def stop(self, grace_seconds: float) -> None:
         """Stop accepting calls and give in-flight calls `grace_seconds` to finish."""
         await self._health.enter_graceful_shutdown()
@@ -194,7 +212,9 @@ class GrpcServer:
         """Serve a `Calls.Multiplex` stream."""
         rpc = self._dispatcher.rpcs[multiplex.PATH]
         caller = await self._authenticate(rpc, context)
-        stream = CallStream(self._dispatcher, caller, context.write)
+        on_error = partial(self._note_error, context, caller)
+        stream = CallStream(self._dispatcher, caller, context.write, on_error)
+        stream.announce(self._members)
         self._call_streams.add(stream)
         try:
             if self._is_stopping:
@@ -206,6 +226,12 @@ class GrpcServer:
             await _abort(context, caller, error)
         finally:
             self._call_streams.remove(stream)
+
+    def _note_error(self, context: _Context, call: Call, error: Exception) -> None:
+        is_refusal = isinstance(error, Unavailable) and not isinstance(error, Overloaded)
+        user_agent = str(call.metadata.get("user-agent", ""))
+        if is_refusal and not user_agent.startswith(multiplex.USER_AGENT):
+            self._on_refusal(context.peer())
 
     def _create_accept_pools(self) -> list[accept_pool.AcceptPool]:
         """Create pools for the methods that many clients call at once, if grpcio is compatible."""
@@ -234,6 +260,7 @@ class GrpcServer:
             try:
                 response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
+                self._note_error(context, call, error)
                 await _fail_unary(context, call, error)
                 return b""
             _set_trailing(context, call)
@@ -246,6 +273,7 @@ class GrpcServer:
                     async for response in responses:
                         yield response.SerializeToString()
             except Exception as error:  # noqa: BLE001 - as above
+                self._note_error(context, call, error)
                 await _abort(context, call, error)
             _set_trailing(context, call)
 
@@ -256,6 +284,7 @@ class GrpcServer:
                     async for response in responses:
                         yield response
             except Exception as error:  # noqa: BLE001 - as above
+                self._note_error(context, call, error)
                 await _abort(context, call, error)
             _set_trailing(context, call)
 

@@ -60,12 +60,19 @@ class CallStream:
     """The server's side of one stream."""
 
     def __init__(
-        self, dispatcher: Dispatcher, caller: Call, write: Callable[[bytes], Awaitable[None]]
+        self,
+        dispatcher: Dispatcher,
+        caller: Call,
+        write: Callable[[bytes], Awaitable[None]],
+        on_error: Callable[[Exception], None] = lambda _: None,
     ) -> None:
         """Serve calls with the credentials of `caller`. Only one `write` runs at a time."""
         self._dispatcher = dispatcher
         self._caller = caller
         self._write = write
+        self._on_error = on_error
+        self.members: tuple[str, ...] = ()
+        self._is_serving = False
         is_plaintext = caller.principal == DEFAULT_PRINCIPAL and not caller.certificates
         self._is_from_replica = caller.is_forwarded or (is_plaintext and HOP in caller.metadata)
         self._long_polls = 0
@@ -83,9 +90,12 @@ class CallStream:
 
     async def serve(self, messages: AsyncIterator[bytes], message_bytes_max: int) -> None:
         """Serve until the input ends or `close` is called, and then finish the open calls."""
+        self._is_serving = True
         await self._send(
             MultiplexResponse(
-                message_bytes_max=message_bytes_max, accepts_forwarded=self._is_from_replica
+                message_bytes_max=message_bytes_max,
+                accepts_forwarded=self._is_from_replica,
+                members=self.members,
             )
         )
         reader = asyncio.create_task(self._read(messages), name="multiplex")
@@ -100,6 +110,17 @@ class CallStream:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    def announce(self, members: tuple[str, ...]) -> None:
+        """Send the members' addresses if they are new to this client, but not before `serve`."""
+        if members != self.members:
+            self.members = members
+            if self._is_serving and not self._ended.done():
+                self._spawn(self._send_members())
+
+    async def _send_members(self) -> None:
+        await self._dispatcher.turnstile.wait()
+        await self._send(MultiplexResponse(members=self.members))
 
     def close(self) -> None:
         """Refuse new calls, and end the stream after the open ones."""
@@ -169,6 +190,7 @@ class CallStream:
         try:
             result.response = await self._dispatch(sent, call)
         except Exception as error:  # noqa: BLE001 - the RPC boundary; the interceptor logs bugs
+            self._on_error(error)
             status = error_to_status(error)
             result.code = status.code.value[0]
             result.message = status.text

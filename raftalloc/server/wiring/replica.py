@@ -114,7 +114,16 @@ class RunningReplica:
         self._gossip = components.gossip
         self._digests = components.digests
         self._quarantine = components.quarantine
+        self._leadership = components.leadership
         self._exit_stack = AsyncExitStack()
+
+    @property
+    def member_addresses(self) -> tuple[str, ...]:
+        return tuple(self._leadership.addresses.values())
+
+    @property
+    def is_removed(self) -> bool:
+        return self._consensus.is_removed
 
     def on_snapshot_installed(self, name: str, callback: Callable[[], None]) -> None:
         """Call the observer `name` after a snapshot from another replica has replaced the state."""

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from raftalloc.client.rpc.routing import is_endpoint
+from raftalloc.client.rpc.members import is_endpoint
 from tools.bench import guard
 
 pytest.importorskip("numba")

@@ -1,0 +1,121 @@
+"""Leave a replica that cannot serve, where one address leads to several.
+
+A load balancer keeps established connections when a health check fails, so only a new connection
+reaches another replica. After a refusal or a silence, the client checks the health of its connection.
+If that fails, it opens a second one and checks that too.
+
+Invariant: the connection changes only from a replica that is not serving to one that is. An outage of
+the whole cluster, or a call that is merely long, therefore interrupts nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+import grpc
+
+from raftalloc.client.rpc.retry import jitter
+from raftalloc.tracing.switch import leave_trace
+
+if TYPE_CHECKING:
+    from raftalloc.client.rpc.channels import Channel, SecureChannels
+
+CHECK_AFTER_S: Final = 0.75
+"""Just over the longest failover with the default Raft timeouts."""
+HEALTH_TIMEOUT_S: Final = 0.5
+DIAL_TIMEOUT_S_MIN: Final = 1.0
+DIAL_TIMEOUT_S_MAX: Final = 4.0
+"""The timeout and the pause after it double, because every client redials during an outage."""
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_SERVING: Final = b"\x08\x01"
+"""An encoded HealthCheckResponse, which spares clients the package that defines it."""
+
+
+class Redialer:
+    """Watches the calls to one address. Use it as a context manager around each wait for a response."""
+
+    def __init__(self, channels: SecureChannels) -> None:
+        self._channels = channels
+        self._waiting = 0
+        self._has_response = False
+        self._has_refusal = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._dial_timeout_s = DIAL_TIMEOUT_S_MIN
+        self._is_closed = False
+
+    def __enter__(self) -> None:
+        self._waiting += 1
+        self._schedule_check()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._waiting -= 1
+        self._has_response |= error_type is None
+
+    def record_refusal(self) -> None:
+        """Note a call that the replica could not serve, or did not answer in time."""
+        self._has_refusal = True
+        self._schedule_check()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    def _schedule_check(self) -> None:
+        if self._timer is None and self._task is None and not self._is_closed:
+            self._has_response = False
+            self._timer = asyncio.get_running_loop().call_later(CHECK_AFTER_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._has_refusal or (self._waiting and not self._has_response):
+            self._has_refusal = False
+            self._task = asyncio.create_task(self._check(), name="redial")
+            self._task.add_done_callback(self._on_checked)
+        elif self._waiting:
+            self._schedule_check()
+
+    def _on_checked(self, _: asyncio.Task[None]) -> None:
+        self._task = None
+        if self._waiting or self._has_refusal:
+            self._schedule_check()
+
+    async def _check(self) -> None:
+        leave_trace()
+        timeout_s = self._dial_timeout_s
+        if await self._ensure_serving(timeout_s):
+            self._dial_timeout_s = DIAL_TIMEOUT_S_MIN
+        else:
+            self._dial_timeout_s = min(2 * timeout_s, DIAL_TIMEOUT_S_MAX)
+            await asyncio.sleep((timeout_s - DIAL_TIMEOUT_S_MIN) * jitter())
+
+    async def _ensure_serving(self, dial_timeout_s: float) -> bool:
+        """Switch to a new connection if only that is serving. Return whether either is."""
+        with self._channels.current() as current:
+            health = asyncio.create_task(_is_serving(current, None), name="redial-health")
+            try:
+                await asyncio.wait([health], timeout=HEALTH_TIMEOUT_S)
+                if health.done() and health.result():
+                    return True
+                with self._channels.dial() as spare:
+                    is_spare_serving = await _is_serving(spare, dial_timeout_s)
+                    if health.done() and health.result():  # The replica was only slow.
+                        return True
+                    if is_spare_serving:
+                        self._channels.adopt(spare, replacing=current)
+                        if not health.done():  # Its calls would wait for their timeouts.
+                            current.abandon()
+                    return is_spare_serving
+            finally:
+                health.cancel()
+
+
+async def _is_serving(channel: Channel, timeout_s: float | None) -> bool:
+    with contextlib.suppress(grpc.aio.AioRpcError):
+        return await channel.unary(_HEALTH_CHECK)(b"", timeout=timeout_s) == _SERVING
+    return False

@@ -1,0 +1,57 @@
+"""Keep an idle client's list of members current.
+
+Replicas announce the members on the call stream, which a client opens when it makes a call. Once that
+stream has ended, a client without calls would miss the replacement of every replica that it knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.client.rpc.retry import jitter
+from raftalloc.tracing.switch import leave_trace
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftalloc.client.rpc.routing import Router
+    from raftalloc.client.rpc.transport import GrpcTransport
+
+PAUSE_S_MIN: Final = 1.0
+PAUSE_S_MAX: Final = 30.0
+"""The pause grows with each round of addresses, because every client does this during an outage."""
+
+
+class MemberRefresher:
+    """Reopens a stream when no transport has one that announces the members."""
+
+    def __init__(self, router: Router, transports: Mapping[str, GrpcTransport]) -> None:
+        self._router = router
+        self._transports = transports
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+        router.before_close.append(self.close)
+
+    def start(self) -> None:
+        """Look for another stream after one has ended, unless calls open one first."""
+        if not self._is_closed and (self._task is None or self._task.done()):
+            self._task = asyncio.create_task(self._run(), name="refresh-members")
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    async def _run(self) -> None:
+        leave_trace()
+        for attempt in count():
+            rounds = attempt // len(self._router.candidates)
+            await asyncio.sleep(min(PAUSE_S_MIN * (1 + rounds), PAUSE_S_MAX) * (1 + jitter()))
+            if any(transport.receives_members for transport in self._transports.values()):
+                return
+            candidates = self._router.candidates
+            address = candidates[attempt % len(candidates)]
+            self._router.transport(address)
+            self._transports[address].request_members()
