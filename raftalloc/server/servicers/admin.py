@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.api.v1 import admin_pb2, types_pb2
@@ -20,6 +21,7 @@ from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.servicers.members import ReplicasServicer
 from raftalloc.server.status import NO_OTHER_REPLICA
 from raftalloc.service.fsm.failures import PROCEDURE, describe_failure
+from raftalloc.service.reads.history_extent import HistoryExtent
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:
@@ -36,7 +38,6 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.snapshotter import SerializedState
     from raftalloc.service.leader.space_guard import SpaceGuard
     from raftalloc.service.peers.gossip import Gossip
-    from raftalloc.service.reads.history_extent import HistoryExtent
 
 DIGEST_WAIT_SECONDS: Final = 2.0
 
@@ -70,6 +71,7 @@ class AdminServicer(ReplicasServicer):
         version: str,
         key_id: str,
         store_problems: Callable[[], Mapping[str, str]],
+        describe_catch_up: Callable[[], str],
         space: SpaceGuard,
         measure_history: Callable[[], Awaitable[HistoryExtent]],
         archive_key_ids: Callable[[], Collection[str]] = tuple,
@@ -88,6 +90,7 @@ class AdminServicer(ReplicasServicer):
         self._version = version
         self._key_id = key_id
         self._store_problems = store_problems
+        self._describe_catch_up = describe_catch_up
         self._space = space
         self._measure_history = measure_history
         self._archive_key_ids = archive_key_ids
@@ -97,11 +100,12 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.StatusRequest, call: Call
     ) -> admin_pb2.StatusResponse:
         """Report the status of this replica, whether or not it is the leader."""
-        try:
-            lowest, stored = await self._store.bounds()
-        except DataDirectoryError:  # `store_problems` reports it.
-            lowest = stored = 0
-        history = await self._measure_history()
+        lowest = stored = 0
+        history = HistoryExtent()
+        if not self._store_problems()["writes"]:  # Reads would wait behind a hung write.
+            with suppress(DataDirectoryError):  # `store_problems` reports it.
+                lowest, stored = await self._store.bounds()
+            history = await self._measure_history()
         at_ms = validation.time_ms("digest_at_ms", request.digest_at_ms)
         digest = await self._digest_at(at_ms) if request.with_digest else None
         # Do not await below: all values must come from the same state.
@@ -162,6 +166,7 @@ class AdminServicer(ReplicasServicer):
             unconfirmed_step_ms=state.operations.unconfirmed_step_ms,
             last_backup_ms=state.operations.backup_ms,
             store_problems={name: text for name, text in self._store_problems().items() if text},
+            catching_up=self._describe_catch_up(),
             refuses_new_work=self._space.refusal() is not None,
             history_from_index=history.from_index,
             history_from_ms=history.from_ms,

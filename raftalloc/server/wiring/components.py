@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import RaftallocError
 from raftalloc.raft.config import Timing
@@ -33,6 +34,7 @@ from raftalloc.server.wiring.instrumented import (
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.quarantine import Quarantine
 from raftalloc.server.wiring.rekey import rekey
+from raftalloc.server.wiring.stalls import StallDetector
 from raftalloc.server.wiring.traced import TracedEngine, TracedProposer
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
@@ -82,6 +84,8 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 DAY_MS: Final = 86_400_000
+APPLY_LAG_MAX: Final = 1_000
+"""Maximum number of committed but unapplied entries on a ready replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +113,7 @@ class Components:
     keyring: Keyring
     audit: Audit
     scrubber: Scrubber
+    stalls: StallDetector
     directory: str
 
     def store_problems(self) -> dict[str, str]:
@@ -120,7 +125,29 @@ class Components:
             "rollups": self.rollups.problem or describe_set_aside(self.directory),
             "archive": archive and f"the archive cannot be written: {archive}",
             "disk": self.space.problem,
+            "writes": self.stalls.problem,
         }
+
+    def describe_lag(self) -> str:
+        """Return why the state is too old to serve from, or ""."""
+        if self.consensus.is_paused:
+            return "installing a snapshot from the leader"
+        lag = self.consensus.leader_commit_index - self.consensus.applied_index
+        return f"{lag} committed entries are not applied yet" if lag > APPLY_LAG_MAX else ""
+
+    def describe_catch_up(self) -> str:
+        """Return what this replica still needs from the others, or ""."""
+        if lag := self.describe_lag():
+            return lag
+        peers = self.consensus.peer_ids
+        # Earlier releases do not send past states.
+        has_source = len(self.gossip.members_without_rules(RULES_4, peers)) < len(peers)
+        is_copying = (
+            self.engine.gaps.next_to_repair is not None
+            or (self.history.lacks_past_states and has_source)
+            or self.rollups.is_copying
+        )
+        return "copying the history from the other replicas" if is_copying and peers else ""
 
 
 class ComponentBuilder(BuildContext):
@@ -146,7 +173,8 @@ class ComponentBuilder(BuildContext):
             Identity(self.config.cluster_id, self.replica_id),
             directory.keyring,
         )
-        store = await self._open_store(directory)
+        stalls = StallDetector(self.ports.clock)
+        store = await self._open_store(directory, stalls)
         retention = self._build_retention(store)
         engine = await self._open_engine(store, retention)
         retention.is_time_in_doubt = lambda: engine.unconfirmed_step_ms > 0
@@ -163,7 +191,7 @@ class ComponentBuilder(BuildContext):
             can_send=verifier.can_send,
         )
         consensus = self._build_consensus(
-            directory, engine, cluster_clock, gossip, snapshot_transfer
+            directory, engine, cluster_clock, gossip, snapshot_transfer, stalls
         )
         engine.on_durable = consensus.compact
         gossip.digests.voters = lambda: voter_ids(consensus.members) - {self.replica_id}
@@ -213,10 +241,13 @@ class ComponentBuilder(BuildContext):
             keyring=directory.keyring,
             audit=audit,
             scrubber=store.scrubber,
+            stalls=stalls,
             directory=directory.path,
         )
 
-    async def _open_store(self, directory: DataDirectory) -> InstrumentedStore:
+    async def _open_store(
+        self, directory: DataDirectory, stalls: StallDetector
+    ) -> InstrumentedStore:
         """Open the event store in a subprocess or inline, as configured."""
         inner: CheckableStore
         path = directory.events_path
@@ -228,7 +259,7 @@ class ComponentBuilder(BuildContext):
             )
         else:
             inner = RocksStore(self.ports.disk, path, keyring=keyring, cluster_id=cluster_id)
-        store = InstrumentedStore(inner, self.ports.clock, self.metrics)
+        store = InstrumentedStore(inner, self.ports.clock, self.metrics, stalls)
         self.exit_stack.push_async_callback(store.close)
         return store
 
@@ -313,6 +344,7 @@ class ComponentBuilder(BuildContext):
         cluster_clock: ClusterClock,
         gossip: Gossip,
         snapshot_transfer: SnapshotTransfer,
+        stalls: StallDetector,
     ) -> InstrumentedReplica:
         """Create the Raft member without starting it."""
         consensus = InstrumentedReplica(
@@ -321,7 +353,9 @@ class ComponentBuilder(BuildContext):
             listen=self._raft_listen(),
             cluster_id=self.config.cluster_id,
             directory=directory.raft_path,
-            log_disk=InstrumentedLogDisk(self.ports.log_disk, self.ports.clock, self.metrics),
+            log_disk=InstrumentedLogDisk(
+                self.ports.log_disk, self.ports.clock, self.metrics, stalls
+            ),
             clock=self.ports.clock,
             net=self.ports.net,
             rng=self.ports.rng,

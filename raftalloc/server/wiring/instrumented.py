@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft.syncobj import Replica
+from raftalloc.server.wiring.stalls import SNAPSHOT_SECONDS_MAX, StallDetector
 from raftalloc.service.fsm.scrubber import Scrubber
 
 if TYPE_CHECKING:
@@ -32,7 +33,10 @@ class InstrumentedReplica(Replica):
 class InstrumentedLogDisk:
     """A `LogDisk` that records the latency of each write and its fdatasync."""
 
-    def __init__(self, inner: LogDisk, clock: Clock, metrics: Metrics) -> None:
+    def __init__(
+        self, inner: LogDisk, clock: Clock, metrics: Metrics, stalls: StallDetector
+    ) -> None:
+        self._stalls = stalls
         self._inner = inner
         self._clock = clock
         self._metrics = metrics
@@ -49,8 +53,10 @@ class InstrumentedLogDisk:
 
     def submit(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         started = self._clock.monotonic()
+        write = self._stalls.begin("Raft log")
 
         def finished(error: OSError | None) -> None:
+            self._stalls.end(write)
             self._metrics.record_wal_sync(self._clock.monotonic() - started)
             done(error)
 
@@ -60,7 +66,10 @@ class InstrumentedLogDisk:
 class InstrumentedStore:
     """A `PrunableStore` that records the latency of appends, syncs and snapshots, and any damage."""
 
-    def __init__(self, inner: CheckableStore, clock: Clock, metrics: Metrics) -> None:
+    def __init__(
+        self, inner: CheckableStore, clock: Clock, metrics: Metrics, stalls: StallDetector
+    ) -> None:
+        self._stalls = stalls
         self.scrubber = Scrubber(inner, clock)
         self._inner = inner
         self._clock = clock
@@ -68,7 +77,8 @@ class InstrumentedStore:
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         started = self._clock.monotonic()
-        await self._inner.append(index, block, keys)
+        with self._stalls.watch("event store"):
+            await self._inner.append(index, block, keys)
         self._metrics.record_store_operation("append", self._clock.monotonic() - started)
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
@@ -88,7 +98,8 @@ class InstrumentedStore:
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         started = self._clock.monotonic()
-        saved = await self._inner.save_snapshot(index, state, manifest)
+        with self._stalls.watch("snapshots", SNAPSHOT_SECONDS_MAX):
+            saved = await self._inner.save_snapshot(index, state, manifest)
         self._metrics.record_store_operation("snapshot", self._clock.monotonic() - started)
         if self.scrubber.snapshot_problem:
             await self.scrubber.check_snapshots()
@@ -116,7 +127,8 @@ class InstrumentedStore:
 
     async def sync(self) -> None:
         started = self._clock.monotonic()
-        await self._inner.sync()
+        with self._stalls.watch("event store"):
+            await self._inner.sync()
         self._metrics.record_store_operation("fsync", self._clock.monotonic() - started)
 
     async def close(self) -> None:

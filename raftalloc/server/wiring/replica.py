@@ -69,8 +69,6 @@ if TYPE_CHECKING:
     from raftalloc.server.wiring.context import Ports
     from raftalloc.tracing.spans import Tracer
 
-APPLY_LAG_MAX: Final = 1_000
-"""Maximum number of committed but unapplied entries on a ready replica."""
 LEAD_POLL_SECONDS: Final = 0.002
 REMOVED: Final = "this replica was removed from the cluster"
 STRICT_OBSERVERS: Final = "RAFTALLOC_STRICT_OBSERVERS"
@@ -115,6 +113,8 @@ class RunningReplica:
         self._digests = components.digests
         self._quarantine = components.quarantine
         self._leadership = components.leadership
+        self._stalls = components.stalls
+        self._describe_lag = components.describe_lag
         self._exit_stack = AsyncExitStack()
 
     @property
@@ -143,6 +143,8 @@ class RunningReplica:
             return f"{REMOVED}: stop it"
         if self.credentials is not None and self.credentials.has_expired:
             return self.credentials.expiry_warning()
+        if self._stalls.problem:
+            return self._stalls.problem
         if not self._consensus.is_member:
             return (
                 "this replica has not joined the cluster; for a new cluster, start all replicas; "
@@ -159,12 +161,7 @@ class RunningReplica:
             return f"waiting for a majority of the replicas to {action} entry {index}"
         if self._consensus.leader_id == self.replica_id and not self._ticker.is_active_leader:
             return "this replica is still becoming the leader"
-        if self._consensus.is_paused:
-            return "installing a snapshot from the leader"
-        lag = self._consensus.commit_index - self._consensus.applied_index
-        if lag > APPLY_LAG_MAX:
-            return f"{lag} committed entries are not applied yet"
-        return self.leader_probe.problem
+        return self._describe_lag() or self.leader_probe.problem
 
     async def wait_until_leader(self) -> None:
         """Wait until this replica leads and accepts commands (milliseconds if it is alone)."""
@@ -348,7 +345,9 @@ def _build_dispatcher(
     rpcs = build_rpc_table(_build_servicers(config, ports, components, historical, probe, room))
 
     def closed_reason() -> str:
-        return quarantine.reason or (REMOVED if consensus.is_removed else "")
+        # A leader with a hung disk steps down if another replica can take over.
+        stall = "" if consensus.is_leader else components.stalls.problem
+        return quarantine.reason or (REMOVED if consensus.is_removed else stall)
 
     long_polls = LongPolls(
         consensus=consensus,
@@ -452,6 +451,7 @@ def _build_servicers(
             version=installed_version(),
             cluster_clock=components.clock,
             store_problems=components.store_problems,
+            describe_catch_up=components.describe_catch_up,
             space=components.space,
             measure_history=components.history.measure,
             key_id=components.keyring.active_id,

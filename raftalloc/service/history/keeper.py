@@ -50,6 +50,7 @@ class HistoryKeeper:
 
     Attributes:
         extent: The result of the last `measure`, which is at most `POLL_SECONDS` old.
+        lacks_past_states: Whether the states that a snapshot install skipped are yet to be copied.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class HistoryKeeper:
     ) -> None:
         """Attach to `retention`. Do this before Raft starts, since any entry may trigger a pass."""
         self.extent = HistoryExtent()
+        self.lacks_past_states = False
         self._engine = engine
         self._store = store
         self._retention = retention
@@ -114,6 +116,7 @@ class HistoryKeeper:
 
     def _on_snapshot_install(self) -> None:
         self._copy_attempts.clear()
+        self.lacks_past_states = True
         self._wake.set()
 
     async def _run(self) -> None:
@@ -164,15 +167,21 @@ class HistoryKeeper:
         """Copy from each peer once after a start or a snapshot install, when repair has finished."""
         for peer in self._peers_to_ask():
             if self._is_repairing:
+                self.lacks_past_states = True
                 return
             attempts = self._copy_attempts.get(peer, 0)
             # Set first, because a snapshot install may clear the attempts during the copy.
             self._copy_attempts[peer] = COPY_ATTEMPTS_MAX
             try:
                 await self._copy_from(peer)
+                self.lacks_past_states = (
+                    not self._copy_attempts
+                )  # Another install has cleared them.
             except (Unavailable, DataDirectoryError, ValueError, TypeError) as error:
                 logger.debug("cannot copy past states", replica=peer, why=str(error))
                 self._copy_attempts[peer] = attempts + 1
+        if not self._peers_to_ask():
+            self.lacks_past_states = False
 
     async def _copy_from(self, peer: str) -> None:
         history = self._engine.history

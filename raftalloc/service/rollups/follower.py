@@ -62,6 +62,8 @@ class RollupFollower:
         self.worker = worker
         self.read_problem = ""
         """Damage that a query or a backup has met."""
+        self._is_bridging = False
+        """Whether the rollups have yet to get past the blocks that a snapshot install skipped."""
         self._engine = engine
         self._retention = retention
         self._peers = peers
@@ -77,7 +79,7 @@ class RollupFollower:
         self._tasks = [asyncio.create_task(self._run(), name="rollups")]
         retention.hold(HOLD, self._lowest_needed)
         engine.observe("rollups", self._on_applied)
-        engine.on_snapshot_install(self._wake.set)
+        engine.on_snapshot_install(self._on_snapshot_install)
         self._schedule()
 
     @property
@@ -86,6 +88,11 @@ class RollupFollower:
         if not (self.worker.is_running or self._failure):
             return 0
         return max(0, self._engine.index - self.worker.position.folded_index)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the rollups are yet to be copied from a peer, because some events no longer exist."""
+        return self._is_bridging and self._engine.gaps.lost_until > 0
 
     @property
     def problem(self) -> str:
@@ -113,6 +120,10 @@ class RollupFollower:
         await self.worker.close()
         self._failure = Unavailable("this replica is stopping")
         self._progress.set()
+
+    def _on_snapshot_install(self) -> None:
+        self._is_bridging = True
+        self._wake.set()
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         self._pacer.record_events(len(applied.events))
@@ -150,6 +161,8 @@ class RollupFollower:
                 self._failure = self._failing_since = None
             except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
                 self._record_failure(error)
+            if self.worker.position.folded_index + 1 >= self._engine.gaps.floor or self._failure:
+                self._is_bridging = False
             self._notify()
 
     def _record_failure(self, error: Exception) -> None:
@@ -191,6 +204,8 @@ class RollupFollower:
         page = await self._engine.history.read(after + 1, blocks_max)
         if not page or not await self.worker.call("fold", after, page):
             await self._bridge_gap()
+        else:
+            self._is_bridging = False
         self._notify()
         return len(page)
 

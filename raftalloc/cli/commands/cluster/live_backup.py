@@ -11,7 +11,7 @@ from raftalloc.api.v1 import admin_pb2, events_pb2, rollups_pb2
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.client.rpc.status import UnknownMethod
-from raftalloc.errors import Compacted, OutcomeUnknown, ReplicaFailed, Unavailable
+from raftalloc.errors import Compacted, InvalidRequest, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.server.offline_backup import BackupResult
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact_start
@@ -28,7 +28,7 @@ RECORD_SECONDS: Final = 10.0
 CATCH_UP_POLLS: Final = 100
 POLL_SECONDS: Final = 0.1
 PRUNED_ATTEMPTS_MAX: Final = 3
-"""Retention can delete the oldest events while a backup is reading them."""
+"""While a backup is reading, retention can delete the oldest events, and a peer's rollups can replace these."""
 _FAILURES: Final = (ReplicaFailed, Unavailable, OutcomeUnknown)
 
 
@@ -80,7 +80,7 @@ class _Backup:
         return await self._salvage(leader)
 
     async def _try(self, endpoint: str, status: admin_pb2.StatusResponse) -> tuple[int, int] | None:
-        if not (problem := status.store_problems.get("events", "")):
+        if not (problem := status.store_problems.get("events", "") or status.catching_up):
             try:
                 return await self._write(endpoint)
             except _FAILURES as error:
@@ -109,8 +109,13 @@ class _Backup:
         self, endpoint: str, position: int = 0, *, with_rollups: bool = True
     ) -> tuple[int, int]:
         for _ in range(PRUNED_ATTEMPTS_MAX - 1):
-            with suppress(Compacted):
+            try:
                 return await self._write_once(endpoint, position, with_rollups=with_rollups)
+            except Compacted:
+                continue
+            except InvalidRequest as error:
+                if error.field != "export_id":
+                    raise
         return await self._write_once(endpoint, position, with_rollups=with_rollups)
 
     async def _write_once(

@@ -95,7 +95,7 @@ def status(
         typer.Option(
             "--strict",
             help="Also exit with 1 in recovery mode, for a problem with a clock, a store or disk space, "
-            "or unless every member is up, voting and able to serve calls.",
+            "or unless every member is up, voting, caught up and able to serve calls.",
         ),
     ] = False,
 ) -> None:
@@ -274,7 +274,10 @@ def assess_health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocErr
 
 def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Table:
     """Build a table with one row per replica."""
-    learners = _learners(_latest_status(_successful_responses(statuses)))
+    responses = _successful_responses(statuses)
+    learners = _learners(_latest_status(responses))
+    # An impaired replica does not know how far the others have got.
+    commit_index = max((each.commit_index for each in responses), default=0)
     rows = [
         (
             endpoint,
@@ -294,7 +297,7 @@ def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocEr
             _format_role(response, learners),
             str(response.term),
             str(response.applied_index),
-            "-" if response.removed else str(response.commit_index - response.applied_index),
+            "-" if response.removed else str(commit_index - response.applied_index),
             str(response.snapshot_index or "-"),
             output.format_duration(response.uptime_ms),
             _status_note(response),

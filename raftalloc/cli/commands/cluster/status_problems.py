@@ -16,6 +16,7 @@ _STORE_REMEDIES: Final = {
     "events": "replace this replica; if it is the only one, back it up and restore the backup",
     "snapshots": "check the disk; the next two snapshots replace it",
     "disk": "free some space or enlarge the volume; never delete files in the data directory",
+    "writes": "check the disk; the replica serves again when the write returns",
 }
 
 
@@ -61,6 +62,9 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
             yield Problem(text, "synchronize it with NTP")
         for store, problem in sorted(each.store_problems.items()):
             yield Problem(f"{each.replica_id}: {problem}", _STORE_REMEDIES.get(store, ""))
+        if each.catching_up:
+            text = f"{each.replica_id} is catching up: {each.catching_up}"
+            yield Problem(text, "wait for it before you stop another replica")
 
 
 def find_warnings(responses: Sequence[StatusResponse]) -> Iterator[Problem]:

@@ -67,6 +67,7 @@ function problemNotice(replicas) {
       Number(status.unconfirmed_step_ms) && "Retention is suspended until the time is confirmed.",
       Math.abs(offset + Number(status.wall_clock_offset_ms)) > OFFSET_WARNING_MS && `The clock of ${name} is wrong.`,
       status.refuses_new_work && "New work is refused, because disk space is low.",
+      status.catching_up && `${name} is catching up.`,
       ...Object.keys(status.store_problems ?? {}).map((store) => `${name} has a problem with its ${store}.`),
     ];
   });
