@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
+from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.errors import RaftallocError
+from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from raftalloc.cli.job.process import Job
@@ -35,12 +36,20 @@ class Supervisor:
     """
 
     def __init__(
-        self, client: Client, allocation: Allocation, *, lease_s: float, notice_s: float
+        self,
+        client: Client,
+        allocation: Allocation,
+        *,
+        lease_s: float,
+        notice_s: float,
+        survives_outage: bool,
     ) -> None:
         self._client = client
         self._allocation = allocation
         self._lease_s = lease_s
         self._notice_s = notice_s
+        self._survives_outage = survives_outage
+        self._is_in_outage = False
         self._original_id = allocation.id
         self._granted_at = allocation.granted_at
         self._started = self._renewed = loop_time()
@@ -57,6 +66,7 @@ class Supervisor:
         try:
             while job.poll():
                 job.set_timeout(self.seconds_covered())
+                self._report_outage()
                 notice = self._describe_preemption() or self._describe_end()
                 if notice and not has_notice:
                     has_notice, kill_at = True, loop_time() + KILL_DELAY_S
@@ -68,7 +78,7 @@ class Supervisor:
                 elif job.exit_code is not None and kill_at == math.inf:
                     kill_at = loop_time() + LEFTOVER_GRACE_S
                     job.terminate()
-                has_ended = allocation.lost or (moved.done() and allocation.id != self._original_id)
+                has_ended = self._loss or (moved.done() and allocation.id != self._original_id)
                 is_leftover = job.exit_code is not None and not notice
                 if loop_time() >= kill_at and (has_ended or is_leftover):
                     job.send(signal.SIGKILL)
@@ -83,6 +93,28 @@ class Supervisor:
             self.was_preempted = self._seconds_left() > 0
             notify(f"{self.stopped_because}; the command was killed")
 
+    @property
+    def _is_riding_out(self) -> bool:
+        """Whether the lease is unconfirmed, and the job goes on nevertheless."""
+        code = getattr(self._allocation.lost, "code", "")
+        return self._survives_outage and code == LEASE_UNCONFIRMED
+
+    @property
+    def _loss(self) -> RaftallocError | None:
+        """The end of the allocation. A known end needs no confirmation, even during an outage."""
+        if not self._is_riding_out:
+            return self._allocation.lost
+        if self._seconds_left() <= 0:
+            return Rejected("DURATION_ENDED", f"allocation {self._original_id} has reached its end")
+        return None
+
+    def _report_outage(self) -> None:
+        if self._is_riding_out and not self._is_in_outage:
+            notify("the command continues until the cluster confirms the end of its allocation")
+        elif self._is_in_outage and not self._allocation.lost:
+            notify("the lease has been renewed")
+        self._is_in_outage = self._is_riding_out
+
     def _seconds_left(self) -> float:
         """Return the time until the allocation's known end, which an extension can move."""
         ends_at = self._allocation.ends_at
@@ -94,14 +126,15 @@ class Supervisor:
         """Return how long the job may go on if this process is suspended now."""
         if self._allocation.expires_at != self._expires_at:
             self._expires_at, self._renewed = self._allocation.expires_at, loop_time()
-        lease_left_s = self._renewed + (self._lease_s or math.inf) - loop_time()
+        renewed = loop_time() if self._survives_outage else self._renewed
+        lease_left_s = renewed + (self._lease_s or math.inf) - loop_time()
         return max(KILL_DELAY_S, min(lease_left_s, self._seconds_left()))
 
     def _describe_preemption(self) -> str:
         """Return why the cluster takes the resources away early, or an empty string."""
         allocation = self._allocation
         name = f"allocation {self._original_id}"
-        if lost := allocation.lost:
+        if lost := self._loss:
             return "" if getattr(lost, "code", "") == "DURATION_ENDED" else str(lost)
         if allocation.id != self._original_id:
             return f"{name} is being migrated off this machine"
@@ -111,8 +144,8 @@ class Supervisor:
 
     def _describe_end(self) -> str:
         allocation = self._allocation
-        if allocation.lost:
-            return str(allocation.lost)
+        if lost := self._loss:
+            return str(lost)
         if self._notice_s and self._seconds_left() <= self._notice_s:
             return f"allocation {allocation.id} ends at {allocation.ends_at:%H:%M:%S} UTC"
         return ""

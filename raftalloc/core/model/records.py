@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
 from raftalloc.core.model.rejections import Rejection
@@ -84,6 +85,7 @@ class Allocation:
     replacement: int = 0
     migrate_ms: int = 0
     replaces: int = 0
+    labels: tuple[Label, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +115,7 @@ class PendingRequestView:
     again_of: int = 0
     index: int = 0
     expires_ms: int = 0
+    labels: tuple[Label, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

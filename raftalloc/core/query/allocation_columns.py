@@ -20,12 +20,13 @@ from raftalloc.core.columnar.columns import Column, bounds, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_bounded, distinct_rows
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Allocation
+from raftalloc.core.state.allocations.indexes import decode_labels
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.locations import LOCATION_COLUMNS, Location
 from raftalloc.core.state.root import State
 
 _FEW: Final = 32
-_INTERNED_COLUMNS = ("agent", "agent_type", "workflow", "principal")
+_INTERNED_COLUMNS = ("agent", "agent_type", "workflow", "principal", "labels")
 _SCALAR_COLUMNS = (
     *LOCATION_COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
     "reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement", "migrate_ms", "replaces",
@@ -54,6 +55,7 @@ RARE_COLUMNS: Final = (
     "replacement",
     "migrate_ms",
     "replaces",
+    "labels",
 )
 """Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
@@ -164,6 +166,7 @@ def _build_record(
         replacement=numbers["replacement"],
         migrate_ms=numbers["migrate_ms"],
         replaces=numbers["replaces"],
+        labels=decode_labels(lookup_string(numbers["labels"])) if numbers["labels"] else (),
     )
 
 

@@ -184,6 +184,7 @@ def _pending_record(
         again_of=queued.again_of,
         expires_ms=waiting_request.expires_ms,
         index=waiting_request.index,
+        labels=queued.terms.labels,
     )
 
 

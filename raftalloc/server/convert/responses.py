@@ -96,6 +96,7 @@ def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
         replacement_id=record.replacement,
         migrate_ms=record.migrate_ms,
         replaces_id=record.replaces,
+        labels=dict(record.labels),
     )
 
 
@@ -129,6 +130,7 @@ def pending_to_proto(record: records.PendingRequestView) -> types_pb2.Allocation
         waiting_count=record.count - record.started,
         requeue=record.requeue,
         again_of=record.again_of,
+        labels=dict(record.labels),
         index=record.index,
     )
 
@@ -186,8 +188,11 @@ def ended_to_proto(allocation_id: int, record: FinishedRequest) -> types_pb2.All
     message.resources.update(dict(source.demand))
     message.lease_ttl_ms = source.lease_ttl_ms
     message.reservation_id = source.reservation_id
+    if record.queued is not None:
+        message.labels.update(dict(record.queued.terms.labels))
     if record.granted is not None:
         grant = record.granted
+        message.labels.update(dict(grant.labels))
         message.node_id = grant.node_id
         message.suppliers.update(suppliers_by_kind(grant.demand, grant.suppliers))
         message.devices.extend(device_numbers(grant.devices))

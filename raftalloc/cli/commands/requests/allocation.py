@@ -10,7 +10,9 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.cards import CardNames, format_cards, read_card_names
 from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.cli.job.labels import job_columns
 from raftalloc.cli.request_options import DEFAULT_AGENT
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.allocation import check_extendable
@@ -18,7 +20,7 @@ from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from rich.table import Table
 
@@ -279,6 +281,7 @@ def list_allocations(
 
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
+    cards: CardNames = {}
 
     async def call(client: Client) -> allocator_pb2.ListResponse:
         response = allocator_pb2.ListResponse()
@@ -287,12 +290,15 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
                 response.next_page_after = response.allocations[-1].id
                 break
             response.allocations.append(allocation)
+        if not connection.as_json:
+            moment = {"at_index": request.at_index, "at_time_ms": request.at_time_ms}
+            cards.update(await read_card_names(client, response.allocations, **moment))
         return response
 
     response = connection.call(call)
 
     def print_text() -> None:
-        output.console().print(allocation_table(response.allocations))
+        output.console().print(allocation_table(response.allocations, cards))
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 
@@ -431,8 +437,13 @@ async def _resolve_holder(
     return agent or allocation.agent_id, allocation.fencing_token if token is None else token
 
 
-def allocation_table(allocations: Iterable[types_pb2.Allocation]) -> Table:
+def allocation_table(
+    allocations: Sequence[types_pb2.Allocation], cards: CardNames | None = None
+) -> Table:
     """Build a table with one row per allocation or pending request."""
+    optional = job_columns(allocations)
+    if cards is not None and any(allocation.devices for allocation in allocations):
+        optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
     rows = (
         (
             str(allocation.id),
@@ -446,8 +457,9 @@ def allocation_table(allocations: Iterable[types_pb2.Allocation]) -> Table:
             output.format_time(
                 allocation.expires_ms or allocation.ends_ms or allocation.deadline_ms
             ),
+            *(cells[number] for cells in optional.values()),
         )
-        for allocation in allocations
+        for number, allocation in enumerate(allocations)
     )
     columns = (
         "ID#",
@@ -459,6 +471,7 @@ def allocation_table(allocations: Iterable[types_pb2.Allocation]) -> Table:
         "WHERE",
         "TOKEN#",
         "UNTIL",
+        *optional,
     )
     return output.table("", columns, rows)
 
@@ -471,6 +484,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("state", format_state(allocation)),
         ("agent", f"{allocation.agent_id} (type {allocation.agent_type})"),
         ("workflow", allocation.workflow_id),
+        ("labels", " ".join(f"{key}={value}" for key, value in sorted(allocation.labels.items()))),
         ("priority", format_priority(allocation)),
         ("resources", output.format_amounts(allocation.resources)),
         ("where", format_placement(allocation)),

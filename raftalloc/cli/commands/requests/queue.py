@@ -11,6 +11,7 @@ from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.explain import RANGE_BASIS, RANGE_NOT_READY, format_range
 from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.cli.job.labels import job_columns
 from raftalloc.client.model.queue import build_set_queue_request
 from raftalloc.values.settings import QUEUE_BOUNDS, Backfill, Order, Preemption, Reclaim, Reset
 
@@ -251,6 +252,7 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
             f"no pending requests {where}", note=f"index {response.index}" if response.index else ""
         )
         return
+    optional = job_columns([row.request for row in response.rows])
     rows = (
         (
             str(row.request.position),
@@ -263,8 +265,9 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
             _format_planned_start(row),
             _format_estimate(row.request.estimate),
             output.format_amounts(row.request.resources),
+            *(cells[number] for cells in optional.values()),
         )
-        for row in response.rows
+        for number, row in enumerate(response.rows)
     )
     columns = (
         "POS#",
@@ -277,6 +280,7 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
         "PLANNED",
         "ESTIMATE",
         "RESOURCES",
+        *optional,
     )
     output.console().print(output.table("", columns, rows))
     has_range = [row.request.estimate.likely.median_ms > 0 for row in response.rows]

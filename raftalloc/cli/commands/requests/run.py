@@ -19,6 +19,7 @@ from raftalloc.agent.devices import cuda_visible_devices
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.default_quota import use_own_quota
 from raftalloc.cli.job.environment import (
     AGENT_ID,
     AGENT_TYPE,
@@ -26,6 +27,7 @@ from raftalloc.cli.job.environment import (
     build_environment,
     inherited,
 )
+from raftalloc.cli.job.labels import add_job_labels
 from raftalloc.cli.job.process import SIGNAL_EXIT_BASE, Job
 from raftalloc.cli.job.supervisor import Supervisor, notify
 from raftalloc.cli.job.use_meter import UseMeter
@@ -86,6 +88,14 @@ class JobOptions:
     enforce: Annotated[
         bool, typer.Option("--enforce", help="Kill the command if it exceeds its memory.")
     ] = False
+    survive_outage: Annotated[
+        bool,
+        typer.Option(
+            "--survive-outage",
+            help="Keep the command running while the lease cannot be renewed, until the cluster confirms "
+            "its end. If only this machine is cut off, its resources may be granted again meanwhile.",
+        ),
+    ] = False
     notice: Annotated[
         str | None,
         typer.Option(
@@ -143,6 +153,7 @@ def run(
     if options.on_preempt is OnPreempt.REQUEUE:
         raise InvalidRequest("on_preempt", "cannot restart a command", "run it again with --wait")
     request = build_request(resources, _with_defaults(options))
+    add_job_labels(request, command[0])
     notice_ms = arguments.parse_duration(job.notice, field="notice")
     if 0 < request.duration_ms <= notice_ms:
         raise InvalidRequest("notice", "would stop the command at once", "use less than --duration")
@@ -214,7 +225,13 @@ class _Runner:
 
     async def _run_job(self, client: Client, allocation: Allocation, devices: str) -> int:
         lease_s = self._request.lease_ttl_ms / 1000
-        supervisor = Supervisor(client, allocation, lease_s=lease_s, notice_s=self._notice_s)
+        supervisor = Supervisor(
+            client,
+            allocation,
+            lease_s=lease_s,
+            notice_s=self._notice_s,
+            survives_outage=self._options.survive_outage,
+        )
         self._handle_signals(_OTHER_SIGNALS)
         environment = build_environment(allocation, devices)
         try:
@@ -242,6 +259,7 @@ class _Runner:
     async def _acquire(self, session: Session) -> tuple[Allocation, str]:
         """Return the allocation and its GPUs."""
         nodes = await _pin_to_host(session.client, self._request, self._hostname)
+        await use_own_quota(session.client, self._request)
         try:
             allocation = await _acquire_unless_deadlocked(session, self._request)
         except Rejected as error:

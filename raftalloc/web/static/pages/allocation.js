@@ -4,7 +4,7 @@ import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
-import { agentLink, demand, explanationView, nodeFilters, workflowLink } from "../widgets/requests.js";
+import { agentLink, demand, explanationView, job, nodeFilters, workflowLink } from "../widgets/requests.js";
 
 // By the numbers of `Constraint.Operator`.
 const OPERATORS = ["", "in", "not in", "exists", ">", "<", ">=", "<=", "does not exist"];
@@ -68,6 +68,7 @@ function details(allocation) {
     ["Quota", quotaLink(allocation.agent_type)],
     ["Workflow", workflowLink(allocation.workflow_id)],
     ["Principal", allocation.principal],
+    ["Job", job(allocation)],
     ["Priority", allocation.priority && [badge(allocation.priority), allocation.non_preemptible && " not preemptible"]],
     ["Resources", Object.keys(allocation.resources).length > 0 && demand(allocation)],
     ...requestFacts(allocation),

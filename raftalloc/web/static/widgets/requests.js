@@ -27,6 +27,8 @@ const VERDICTS = {
 
 export const agentLink = (id) => link("allocations", { agent_id: id }, id);
 export const workflowLink = (id) => id && link("workflow", { id }, id);
+export const job = ({ labels = {} }) =>
+  labels["run.user"] && h("span", h("bdi", labels["run.user"]), ": ", h("bdi", labels["run.program"] ?? ""));
 export const rowKey = (allocation) => `${allocation.id} ${allocation.state === "WAITING"}`;
 
 /** Links a row of a report to its parts: a team's agent types, their workflows, and one workflow. */
@@ -64,7 +66,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
   return (ofNode ? pagedTable : table)(allocations, rowKey, [
     ["ID", (row) => allocationLink(row.id)],
     ["State", (row) => badge(row.state)],
-    ["Agent", (row) => stacked(agentLink(row.agent_id), workflowLink(row.workflow_id))],
+    ["Agent", (row) => stacked(agentLink(row.agent_id), workflowLink(row.workflow_id) || job(row))],
     ["Quota", (row) => quotaLink(row.agent_type)],
     ["Resources", demand],
     !ofNode && ["Node", (row) => nodeLink(row.node_id) || muted("–")],

@@ -1,7 +1,9 @@
 """`raftalloc run`, as a process against a real replica."""
 
 import asyncio
+import contextlib
 import os
+import pwd
 import shlex
 import signal
 import subprocess
@@ -114,6 +116,48 @@ class TestProcess:
         assert line == f"40,41 {held.id} {held.fencing_token}\n"
         process.communicate("42\n")  # Returns only when `sleep` has closed the pipe too.
         assert process.returncode == 42
+
+    def test_listings_show_the_user_program_and_cards(self, start, manager, cluster, raftalloc):
+        def rows(*command):
+            printed = raftalloc(*command, "-e", cluster.endpoints[0]).stdout
+            assert "secret" not in printed
+            return [line.split() for line in printed.splitlines() if " cli " in line]
+
+        first = start("gpu=2", "echo secret; cat")
+        first.stdout.readline()
+        second = start("gpu=1 --wait 1h", "true")
+        manager.run(until_pending(manager.asynchronous, "cli"))
+        user = pwd.getpwuid(os.getuid()).pw_name
+        with contextlib.chdir(cluster.directory.parent):
+            listed = rows("allocation", "list")
+            queued = rows("queue", "list")
+        assert [row[-3:] for row in listed] == [[user, "sh", "40,41"], [user, "sh", "-"]]
+        assert [row[-2:] for row in queued] == [[user, "sh"]]
+        first.communicate()
+        assert second.wait() == 0
+
+    def test_scoped_caller_is_charged_to_its_quota(self, start, manager):
+        manager.set_quota("vision", {"cpu": 4})
+        manager.bind_role("alice", "agent", quota="vision")
+        environment = os.environ | {"RAFTALLOC_TOKEN": manager.issue_token("alice").secret}
+        process = start("gpu=1", "echo $RAFTALLOC_AGENT_TYPE", env=environment)
+        assert process.communicate()[0] == "vision\n"
+
+    def test_job_can_survive_an_outage(self, start, manager, cluster):
+        options = "cpu=1 --lease 4s --survive-outage"
+        surviving = start(options, "echo $RAFTALLOC_ALLOCATION_ID; cat", stderr=subprocess.PIPE)
+        allocation_id = int(surviving.stdout.readline())
+        stopped = start("cpu=1 --lease 4s --agent other", "echo $$; exec cat")
+        limited = start(f"{options} --duration 12s --agent other", "echo $$; exec cat")
+        pids = [int(each.stdout.readline()) for each in (stopped, limited)]
+        asyncio.run(cluster.kill("n1"))
+        asyncio.run(until(lambda: not any(map(psutil.pid_exists, pids))))
+        cluster.start()
+        assert any("has been renewed" in line for line in surviving.stderr)
+        assert surviving.poll() is None
+        manager.terminate(allocation_id, reason="test")
+        assert surviving.wait() == 128 + signal.SIGTERM
+        asyncio.run(until(lambda: not manager.allocations_of("other", keep_alive=False)))
 
     def test_kind_that_only_another_machine_has(self, start):
         process = start("disk=1", "true", stderr=subprocess.PIPE)

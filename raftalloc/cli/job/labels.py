@@ -1,0 +1,43 @@
+"""The labels that say whose job an allocation is, and their columns in listings."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.api.v1 import allocator_pb2, types_pb2
+
+USER: Final = "run.user"
+PROGRAM: Final = "run.program"
+_LABELS_MAX: Final = 16
+_LENGTH_MAX: Final = 64
+"""At four bytes a character, this is the longest value that the cluster accepts."""
+
+
+def add_job_labels(request: allocator_pb2.AllocateRequest, program: str) -> None:
+    """Add the labels that are not set and fit. Arguments are left out, because they may hold secrets."""
+    labels = request.terms.labels
+    for key, text in ((USER, _user_name()), (PROGRAM, PurePath(program).name)):
+        if key not in labels and len(labels) < _LABELS_MAX:
+            labels[key] = "".join(c if c.isprintable() else "?" for c in text[:_LENGTH_MAX])
+
+
+def job_columns(allocations: Sequence[types_pb2.Allocation]) -> dict[str, list[str]]:
+    """Return the cells by column name, or no columns if none of the allocations is a job."""
+    return {
+        name: [allocation.labels.get(key, "-") for allocation in allocations]
+        for name, key in (("USER", USER), ("PROGRAM", PROGRAM))
+        if any(key in allocation.labels for allocation in allocations)
+    }
+
+
+def _user_name() -> str:
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # Containers often run as a user without an entry.
+        return str(os.getuid())
