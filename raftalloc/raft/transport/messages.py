@@ -120,6 +120,8 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "export": optional(COUNT),
         "data": optional(BLOB),
     },
+    "past_states_wanted": {"request": COUNT, "index": COUNT, "offset": COUNT},
+    "past_states": {"request": COUNT, "indexes": optional(LIST), "part": optional(BLOB)},
     "snapshot_answer": {
         "term": COUNT,
         "digest": BLOB,

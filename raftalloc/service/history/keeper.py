@@ -174,9 +174,7 @@ class HistoryKeeper:
             self._copy_attempts[peer] = COPY_ATTEMPTS_MAX
             try:
                 await self._copy_from(peer)
-                self.lacks_past_states = (
-                    not self._copy_attempts
-                )  # Another install has cleared them.
+                self.lacks_past_states = peer not in self._copy_attempts
             except (Unavailable, DataDirectoryError, ValueError, TypeError) as error:
                 logger.debug("cannot copy past states", replica=peer, why=str(error))
                 self._copy_attempts[peer] = attempts + 1

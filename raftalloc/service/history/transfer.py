@@ -2,9 +2,9 @@
 
 Without them, the oldest blocks would have no base, and a query would replay all the others.
 
-A `past_states_wanted` message has a `request` number, which the `past_states` message repeats with
-its `result`. For `index` 0, the result is the indexes of the sender's snapshots. Otherwise it is the
-encoded `SnapshotPart` at `offset` of the state at `index`. It is nil after a failure. Replicas before
+A `past_states_wanted` message has a `request` number, which the `past_states` message repeats. For
+`index` 0, the answer has the `indexes` of the sender's snapshots. Otherwise its `part` is the encoded
+`SnapshotPart` at `offset` of the state at `index`. After a failure it has neither. Replicas before
 0.4.0 do not answer.
 """
 
@@ -87,7 +87,7 @@ class PastStateTransfer:
     def _on_response(self, peer: str, message: dict[str, Any]) -> None:
         response = self._responses.get((peer, message["request"]))
         if response is not None and not response.done():
-            response.set_result(message.get("result"))
+            response.set_result(message.get("part", message.get("indexes")))
 
     def _on_request(self, peer: str, message: dict[str, Any]) -> None:
         """Serve one request at a time per peer, dropping any that overlap."""
@@ -96,15 +96,14 @@ class PastStateTransfer:
             self._send_tasks[peer] = asyncio.create_task(answer)
 
     async def _respond(self, peer: str, number: int, index: int, offset: int) -> None:
-        result: object = None
+        response: dict[str, object] = {"type": "past_states", "request": number}
         try:
             with suppress(ReaderError, RaftallocError, OSError):
                 if index:
                     at = LogPosition(index)
-                    result = await self._past_states.query(at, "snapshot_part", offset)
+                    response["part"] = await self._past_states.query(at, "snapshot_part", offset)
                 else:
-                    result = await self._store.snapshots()
-            response = {"type": "past_states", "request": number, "result": result}
+                    response["indexes"] = await self._store.snapshots()
             self._peers.send_message(peer, response)
         finally:
             del self._send_tasks[peer]
