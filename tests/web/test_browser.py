@@ -296,10 +296,13 @@ def test_requests_of_any_principal_can_be_cancelled_and_allocations_ended(site):
 
 def test_a_quota_edit_limits_a_gpu_model_and_a_custom_kind(site):
     site.run(site.manager.register_node("licences", {"matlab": 2}, provider=True))
-    site.run(site.manager.set_quota("by_model", {"cpu": 4}))
+    site.run(site.manager.set_quota("by_model", {"matlab": 1}))
+    site.visit("quota", name="by_model")
+    site.page.reload()  # The fleet's models may be cached from an earlier page.
     main = site.visit("quota", name="by_model")
     dialog = site.page.get_by_role("dialog")
     main.get_by_role("button", name="Edit").click()
+    expect(dialog).to_contain_text("gpu:a100")
     dialog.get_by_label("Limit of gpu:a100", exact=True).fill("1")
     dialog.get_by_label("Limit of matlab", exact=True).fill("2")
     dialog.get_by_role("button", name="Review changes").click()
@@ -307,6 +310,7 @@ def test_a_quota_edit_limits_a_gpu_model_and_a_custom_kind(site):
     expect(main.locator("tbody tr", has_text="gpu:a100")).to_contain_text("GPUs")
     usage = site.run(site.manager.get_quota_usage("by_model"))
     assert (usage["gpu:a100"].limit, usage["matlab"].limit) == (1, 2)
+    site.run(site.manager.client.fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id="licences")))
 
 
 def test_a_quota_edit_shows_its_diff_and_detects_a_conflict(site):

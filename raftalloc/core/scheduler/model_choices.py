@@ -31,8 +31,8 @@ Groups = dict[tuple[int, ...], Models]
 
 def known_models(state: State) -> list[str]:
     """Return the GPU models of nodes and pool templates, sorted."""
-    pools = (*state.pools.by_name.values(), *state.pools.machines.values())
-    templates = (model for pool in pools for model in pool.devices)
+    templates = [model for pool in state.pools.by_name.values() for model in pool.devices]
+    templates += [model for observed in state.pools.machines.values() for model in observed.devices]
     return sorted(dict.fromkeys((*state.fleet.models, *templates)))
 
 
