@@ -7,7 +7,7 @@ COPY raftalloc raftalloc
 COPY resource_manager resource_manager
 # No compiler is needed: each dependency has a wheel or is pure Python.
 RUN python -m venv /opt/raftalloc \
-    && /opt/raftalloc/bin/pip install --no-cache-dir ".[kubernetes,otel,postgres,redis]"
+    && /opt/raftalloc/bin/pip install --no-cache-dir ".[kubernetes,llm,otel,postgres,redis]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/raftalloc /opt/raftalloc

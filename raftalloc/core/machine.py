@@ -54,6 +54,7 @@ from raftalloc.core.model.access import AccessCommand
 from raftalloc.core.model.audit import RecordCall
 from raftalloc.core.model.bindings import Rebind, ReplaceVictims
 from raftalloc.core.model.commands import (
+    AdjustSpending,
     Allocate,
     ApplyQuotas,
     Cancel,
@@ -106,6 +107,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.query.previous import previous_value
 from raftalloc.core.quota import delegation
+from raftalloc.core.quota.corrections import adjust_spending
 from raftalloc.core.settle import ExpireBatch, due_ms, settle
 from raftalloc.core.state.root import State
 from raftalloc.core.throttle import draws, limits, sleepers, timers
@@ -350,6 +352,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return measure_node(state, command)
         case DelegateBudget():
             return delegation.delegate(state, command, origin.principal)
+        case AdjustSpending():
+            return adjust_spending(state, command)
         case ReturnBudget():
             return delegation.return_budget(state, command, origin.principal)
         case throttle.SetRateLimit():

@@ -202,6 +202,7 @@ class SyncResourceManager:
     set_quota_rule = _blocking(ResourceManager.set_quota_rule)
     remove_quota_rule = _blocking(ResourceManager.remove_quota_rule)
     delegate_budget = _blocking(ResourceManager.delegate_budget)
+    adjust_spending = _blocking(ResourceManager.adjust_spending)
     return_budget = _blocking(ResourceManager.return_budget)
     get_quota_usage = _blocking(ResourceManager.get_quota_usage)
     get_quota_tree = _blocking(ResourceManager.get_quota_tree)

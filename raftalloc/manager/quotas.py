@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.adjustments import parse_adjustment
-from raftalloc.client.model.budgets import Delegation, new_token, parse_caps, parse_unit_seconds
+from raftalloc.client.model.budgets import (
+    Delegation,
+    build_spending_adjustment,
+    new_token,
+    parse_caps,
+    parse_unit_seconds,
+)
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.quotas import node_from_usage
@@ -238,6 +244,31 @@ class QuotaMixin(ManagerBase):
         await self.client.quotas.return_budget(
             quotas_pb2.ReturnBudgetRequest(delegation_id=delegation_id)
         )
+
+    async def adjust_spending(
+        self, agent_type: str, kind: str, amount: Amount, *, reason: str, workflow_id: str = ""
+    ) -> QuotaUsage:
+        """Correct what a quota has spent. Other quotas and the usage reports do not change.
+
+        Args:
+            agent_type: Name of the quota.
+            kind: The kind of its budgets, such as "cost" or "gpu".
+            amount: The amount to add, such as 2.5 or "3h". A negative one is a credit, which stops
+                where nothing is spent.
+            reason: One line for the audit trail.
+            workflow_id: Adjust this workflow's budget instead of the quota's own.
+
+        Returns:
+            The quota's usage afterwards.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA` or `UNKNOWN_BUDGET`.
+            Forbidden: The quota is not below the caller's scope.
+        """
+        request = build_spending_adjustment(agent_type, kind, amount, reason, workflow_id)
+        await self._connect().flush_limiters()
+        await self.client.quotas.adjust_spending(request)
+        return await self.get_quota_usage(agent_type)
 
     async def get_quota_usage(
         self, agent_type: str, *, at: int | Timestamp | None = None

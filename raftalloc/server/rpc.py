@@ -119,6 +119,8 @@ class Call:
             forwarded, of the original caller's.
         expires_ms: Expiry of the connection's certificate, or 0.
         is_forwarded: Whether that certificate belongs to a replica that acts for the caller.
+        token_expires_ms: Expiry of the bearer token, or 0.
+        is_token_expired: Whether that has passed, which only a method that settles usage allows.
         authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
         scope: The part of the cluster that the response may reveal.
         delay_seconds: How long a background call may wait for others.
@@ -133,6 +135,8 @@ class Call:
     expires_ms: int = 0
     is_forwarded: bool = False
     is_token: bool = False
+    token_expires_ms: int = 0
+    is_token_expired: bool = False
     authority: Authority = UNRESTRICTED
     scope: Scope = CLUSTER_WIDE
     delay_seconds: float = 0

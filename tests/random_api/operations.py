@@ -395,6 +395,15 @@ async def delete_quota(world, rng):
         )
 
 
+@operation(fast_path=False)
+async def adjust_spending(world, rng):
+    for quota in await world.manager.get_quota_tree():
+        for budget in quota.budgets[:1]:
+            if budget.kind == "cpu":
+                amount = rng.choice(("1s", "-1h"))
+                await world.manager.adjust_spending(quota.agent_type, "cpu", amount, reason="test")
+
+
 @operation(emits="BudgetDelegated", fast_path=False)
 async def delegate_budget(world, rng):
     world.delegations.append(await world.manager.delegate_budget(agent(rng), {"cpu": "10s"}, ttl=2))

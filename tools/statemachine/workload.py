@@ -580,6 +580,8 @@ class Workload:
             return costs.SetPrices((costs.Price("cpu", "", self.pick(0, 10**12)),), (), "USD")
         later = costs.Price("cpu", "", self.pick(0, 3 * 10**12), self.now_ms + 5 * self.period())
         tokens = costs.TokenPrice(PROVIDER, self.pick("tokens", "tokens", "input_tokens"), 10**13)
+        if self.state.rules.costed_calls and self.uses("costed calls", 0.7):
+            tokens = replace(tokens, dimension=costs.LIST, picos=0, source="openai")
         return costs.SetPrices(
             (costs.Price("cpu", "", 10**12), later)[: self.pick(1, 2)],
             (tokens,),
@@ -659,10 +661,29 @@ class Workload:
         tokens = (("tokens", self.pick(10, 100, 900)),) if self.is_billing() else ()
         return ((throttle.REQUESTS, self.pick(1, 2, 5)), *tokens)
 
+    def adjust_spending(self) -> c.AdjustSpending:
+        budgets = self.state.budgets
+        targets = [
+            (self.state.quotas.names[row], account.budget.kind, workflow)
+            for row in sorted(budgets.by_row)
+            for workflow in ("", *budgets.workflows.get(row, ()))
+            for account in budgets.stored(row, workflow)
+        ]
+        quota, kind, workflow = self.pick(("root", "cost", ""), *targets)
+        return c.AdjustSpending(
+            quota, kind, self.pick(-(10**12), -1000, 1000, 10**9), "why", workflow
+        )
+
     def meter_reading(self) -> MeterReading:
         if not (self.is_billing() and self.uses("meters", 0.5)):
             return NO_READING
+        if self.state.rules.costed_calls and self.uses("costed calls", 0.7):
+            return MeterReading(True, *(self.pick((), self.costed_bill()) for _ in range(10)))
         return MeterReading(True, *(self.pick((), self.cost()) for _ in range(7)))
+
+    def costed_bill(self) -> Vector:
+        nanos = ("cost_nanos", self.pick(1, 10**6, 10**10))
+        return self.pick(self.cost(), (nanos, ("costed_input_tokens", 50), ("requests", 1)))
 
     def feedback(self) -> throttle.Feedback:
         if self.uses_new_limiter():
@@ -748,6 +769,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     c.ApplyQuotas: (10, Workload.apply_quotas),
     c.DeleteQuota: (2, lambda w: c.DeleteQuota(w.pick(*QUOTAS))),
     c.DelegateBudget: (8, Workload.delegate),
+    c.AdjustSpending: (3, Workload.adjust_spending),
     c.ReturnBudget: (3, lambda w: c.ReturnBudget(w.any_id(w.state.delegations.by_id))),
     c.SetQueue: (5, Workload.set_queue),
     c.OpenSession: (2, lambda _: c.OpenSession()),

@@ -31,10 +31,10 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import TOKEN_DIMENSIONS
+from raftalloc.core.model.billing import COST_NANOS, COSTED, TOKEN_DIMENSIONS
 from raftalloc.core.model.calendars import format_utc
 from raftalloc.core.model.costs import PricesSet
-from raftalloc.core.model.pricing import PriceTable, effective_times, split_price_class
+from raftalloc.core.model.pricing import OWN_COST, PriceTable, effective_times, split_price_class
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.throttle import REQUESTS
 from raftalloc.core.quota.spending import weigh
@@ -80,12 +80,18 @@ class _Pricing:
         self, cost: analytics_pb2.GroupCost, provider: str, model: str, bill: Bill
     ) -> None:
         """Add the cost of one model's use. Requests need no price of their own if their tokens have one."""
-        prices = {} if model == OTHERS else self._table.of_model(provider, model)
-        has_tokens = any(bill.counts[name] for name in TOKEN_DIMENSIONS)
+        table = self._table
+        if model == OTHERS:
+            prices = OWN_COST if bill.counts[COST_NANOS] else {}
+        else:
+            prices = table.with_costed(provider, model, table.of_model(provider, model))
+        has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
         for name, count in bill.counts.items():
             is_covered = name in prices or (name == REQUESTS and prices and has_tokens)
-            if count > 0 and not is_covered:
-                self.unpriced[provider, model, name, name.rpartition("_")[2]] += count
+            if count > 0 and not is_covered and name != COST_NANOS:
+                self.unpriced[provider, model, COSTED.get(name, name), name.rpartition("_")[2]] += (
+                    count
+                )
                 cost.incomplete = True
         cost.api += weigh(prices, tuple(bill.counts.items())) / _MILLION**2
         cost.estimated += weigh(prices, tuple(bill.estimated.items())) / _MILLION**2

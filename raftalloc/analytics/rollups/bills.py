@@ -13,7 +13,7 @@ from typing import Final
 from raftalloc.analytics.rollups import measures
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.columnar.columns import INT64_MAX
-from raftalloc.core.model.billing import BILLED_DIMENSIONS, cost_to_bill
+from raftalloc.core.model.billing import BILLED_DIMENSIONS, COSTED, cost_to_bill
 
 BILL_MEASURES: Final = tuple(
     each.name
@@ -60,12 +60,22 @@ def collect_bills(rows: Iterable[tuple[Sequence[str], Sequence[int]]]) -> dict[B
 
 def bills_to_proto(bills: Mapping[BillKey, Bill]) -> Iterator[ledger_pb2.ApiUsage]:
     for (group, provider, model), bill in sorted(bills.items()):
-        for dimension in filter(bill.counts.get, BILLED_DIMENSIONS):
+        counts = _plain(bill.counts)
+        estimated = _plain(bill.estimated)
+        for dimension in filter(counts.get, BILLED_DIMENSIONS):
             yield ledger_pb2.ApiUsage(
                 group=group,
                 provider=provider,
                 model=model,
                 dimension=dimension,
-                count=max(-INT64_MAX, min(bill.counts[dimension], INT64_MAX)),
-                estimated=max(0, min(bill.estimated[dimension], INT64_MAX)),
+                count=max(-INT64_MAX, min(counts[dimension], INT64_MAX)),
+                estimated=max(0, min(estimated[dimension], INT64_MAX)),
             )
+
+
+def _plain(counts: Counter[str]) -> Counter[str]:
+    """Count tokens alike, whether or not their calls carried a cost."""
+    merged = Counter[str]()
+    for dimension, count in counts.items():
+        merged[COSTED.get(dimension, dimension)] += count
+    return merged

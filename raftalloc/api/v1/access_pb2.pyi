@@ -686,6 +686,7 @@ class WhoAmIResponse(_message.Message):
     LIMITS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     """The caller's principal."""
     authenticated_by: _builtins.str
@@ -694,6 +695,8 @@ class WhoAmIResponse(_message.Message):
     """Log index of the state that was read."""
     stale: _builtins.bool
     """Whether a replica served the read without confirming that it is current."""
+    token_expires_ms: _builtins.int
+    """The expiry of the caller's token, or 0."""
     @_builtins.property
     def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]:
         """The caller's roles."""
@@ -711,10 +714,11 @@ class WhoAmIResponse(_message.Message):
         limits: Global___PrincipalLimits | None = ...,
         index: _builtins.int = ...,
         stale: _builtins.bool = ...,
+        token_expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticated_by", b"authenticated_by", "grants", b"grants", "index", b"index", "limits", b"limits", "principal", b"principal", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticated_by", b"authenticated_by", "grants", b"grants", "index", b"index", "limits", b"limits", "principal", b"principal", "stale", b"stale", "token_expires_ms", b"token_expires_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

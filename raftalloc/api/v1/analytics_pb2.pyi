@@ -1205,12 +1205,14 @@ class TokenRate(_message.Message):
     MICROS_PER_MILLION_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """The provider, as named in its rate limit."""
     dimension: _builtins.str
     """`input_tokens`, `output_tokens`, `cache_read_tokens`, `cache_write_tokens`,
     `cache_write_1h_tokens`, `tokens` or `requests`. `tokens` covers every token without a more
-    specific price, and cannot be priced together with input or output tokens.
+    specific price, and cannot be priced together with input or output tokens. `list`, with a
+    `source` and no price, covers the models that have no token prices.
     """
     micros_per_million: _builtins.int
     """The price of one million, in millionths of the currency unit."""
@@ -1218,6 +1220,10 @@ class TokenRate(_message.Message):
     """The model. If empty, the price covers the models that have none of their own."""
     effective_ms: _builtins.int
     """The time from which the price applies, or 0 for all time."""
+    source: _builtins.str
+    """For an imported price, its `PROVIDER` or `PROVIDER:MODEL` in genai-prices. If all of a model's
+    prices have one, a call's own cost replaces them. Needs rules version 4.
+    """
     def __init__(
         self,
         *,
@@ -1226,10 +1232,11 @@ class TokenRate(_message.Message):
         micros_per_million: _builtins.int = ...,
         model: _builtins.str = ...,
         effective_ms: _builtins.int = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

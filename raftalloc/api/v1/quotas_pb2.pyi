@@ -1524,6 +1524,68 @@ class ReturnBudgetResponse(_message.Message):
 Global___ReturnBudgetResponse: _TypeAlias = ReturnBudgetResponse  # noqa: Y015
 
 @_typing.final
+class AdjustSpendingRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTA_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    AMOUNT_UNIT_S_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    quota: _builtins.str
+    """The name of the quota."""
+    kind: _builtins.str
+    """The budget's kind, such as `cost`."""
+    amount_unit_s: _builtins.int
+    """The unit-seconds to add to the spending. A credit is negative, and stops at no spending."""
+    reason: _builtins.str
+    """Required. One line for the audit trail."""
+    workflow: _builtins.str
+    """If set, adjusts this workflow's budget instead of the quota's own."""
+    @_builtins.property
+    def idempotency(self) -> _types_pb2.Idempotency:
+        """Optional. Makes the call safe to retry."""
+
+    def __init__(
+        self,
+        *,
+        quota: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        amount_unit_s: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        workflow: _builtins.str = ...,
+        idempotency: _types_pb2.Idempotency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_unit_s", b"amount_unit_s", "idempotency", b"idempotency", "kind", b"kind", "quota", b"quota", "reason", b"reason", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdjustSpendingRequest: _TypeAlias = AdjustSpendingRequest  # noqa: Y015
+
+@_typing.final
+class AdjustSpendingResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The log index of the decision."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdjustSpendingResponse: _TypeAlias = AdjustSpendingResponse  # noqa: Y015
+
+@_typing.final
 class DeleteQuotaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -70,6 +70,11 @@ class QuotasStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetResponse.FromString,
                 _registered_method=True)
+        self.AdjustSpending = channel.unary_unary(
+                '/raftalloc.api.v1.Quotas/AdjustSpending',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingResponse.FromString,
+                _registered_method=True)
 
 
 class QuotasServicer(object):
@@ -151,6 +156,18 @@ class QuotasServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdjustSpending(self, request, context):
+        """Corrects what a quota or a workflow has spent of its budgets of one kind.
+
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
+        below its own. Needs rules version 4.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QuotasServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -188,6 +205,11 @@ def add_QuotasServicer_to_server(servicer, server):
                     servicer.ReturnBudget,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetResponse.SerializeToString,
+            ),
+            'AdjustSpending': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdjustSpending,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -380,6 +402,33 @@ class Quotas(object):
             '/raftalloc.api.v1.Quotas/ReturnBudget',
             raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_quotas__pb2.ReturnBudgetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdjustSpending(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Quotas/AdjustSpending',
+            raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_quotas__pb2.AdjustSpendingResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -79,6 +79,14 @@ class QuotasStub:
 
     Errors: NOT_FOUND (UNKNOWN_DELEGATION), PERMISSION_DENIED (WRONG_OWNER).
     """
+    AdjustSpending: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.AdjustSpendingRequest, _quotas_pb2.AdjustSpendingResponse]
+    """Corrects what a quota or a workflow has spent of its budgets of one kind.
+
+    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
+    below its own. Needs rules version 4.
+
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
+    """
 
 @_typing.type_check_only
 class QuotasAsyncStub(QuotasStub):
@@ -130,6 +138,14 @@ class QuotasAsyncStub(QuotasStub):
     completion.
 
     Errors: NOT_FOUND (UNKNOWN_DELEGATION), PERMISSION_DENIED (WRONG_OWNER).
+    """
+    AdjustSpending: _aio.UnaryUnaryMultiCallable[_quotas_pb2.AdjustSpendingRequest, _quotas_pb2.AdjustSpendingResponse]  # type: ignore[assignment]
+    """Corrects what a quota or a workflow has spent of its budgets of one kind.
+
+    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
+    below its own. Needs rules version 4.
+
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
     """
 
 class QuotasServicer(metaclass=_abc_1.ABCMeta):
@@ -221,6 +237,20 @@ class QuotasServicer(metaclass=_abc_1.ABCMeta):
         completion.
 
         Errors: NOT_FOUND (UNKNOWN_DELEGATION), PERMISSION_DENIED (WRONG_OWNER).
+        """
+
+    @_abc_1.abstractmethod
+    def AdjustSpending(
+        self,
+        request: _quotas_pb2.AdjustSpendingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_quotas_pb2.AdjustSpendingResponse, _abc.Awaitable[_quotas_pb2.AdjustSpendingResponse]]:
+        """Corrects what a quota or a workflow has spent of its budgets of one kind.
+
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
+        below its own. Needs rules version 4.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
         """
 
 def add_QuotasServicer_to_server(servicer: QuotasServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

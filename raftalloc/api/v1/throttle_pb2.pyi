@@ -1458,6 +1458,12 @@ class Bill(_message.Message):
     CACHE_READ_TOKENS_FIELD_NUMBER: _builtins.int
     CACHE_WRITE_TOKENS_FIELD_NUMBER: _builtins.int
     CACHE_WRITE_1H_TOKENS_FIELD_NUMBER: _builtins.int
+    COSTED_INPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    COSTED_OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    COSTED_CACHE_READ_TOKENS_FIELD_NUMBER: _builtins.int
+    COSTED_CACHE_WRITE_TOKENS_FIELD_NUMBER: _builtins.int
+    COSTED_CACHE_WRITE_1H_TOKENS_FIELD_NUMBER: _builtins.int
+    COST_NANOS_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     input_tokens: _builtins.int
     output_tokens: _builtins.int
@@ -1466,6 +1472,18 @@ class Bill(_message.Message):
     cache_read_tokens: _builtins.int
     cache_write_tokens: _builtins.int
     cache_write_1h_tokens: _builtins.int
+    costed_input_tokens: _builtins.int
+    """The tokens of calls that carry their own cost. They are in none of the fields above. Needs rules
+    version 4.
+    """
+    costed_output_tokens: _builtins.int
+    costed_cache_read_tokens: _builtins.int
+    costed_cache_write_tokens: _builtins.int
+    costed_cache_write_1h_tokens: _builtins.int
+    cost_nanos: _builtins.int
+    """The cost of those calls, in billionths of a US dollar. It counts if the model's prices are
+    imported. Otherwise their tokens are priced like any others.
+    """
     def __init__(
         self,
         *,
@@ -1476,10 +1494,16 @@ class Bill(_message.Message):
         cache_read_tokens: _builtins.int = ...,
         cache_write_tokens: _builtins.int = ...,
         cache_write_1h_tokens: _builtins.int = ...,
+        costed_input_tokens: _builtins.int = ...,
+        costed_output_tokens: _builtins.int = ...,
+        costed_cache_read_tokens: _builtins.int = ...,
+        costed_cache_write_tokens: _builtins.int = ...,
+        costed_cache_write_1h_tokens: _builtins.int = ...,
+        cost_nanos: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_read_tokens", b"cache_read_tokens", "cache_write_1h_tokens", b"cache_write_1h_tokens", "cache_write_tokens", b"cache_write_tokens", "input_tokens", b"input_tokens", "output_tokens", b"output_tokens", "requests", b"requests", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_read_tokens", b"cache_read_tokens", "cache_write_1h_tokens", b"cache_write_1h_tokens", "cache_write_tokens", b"cache_write_tokens", "cost_nanos", b"cost_nanos", "costed_cache_read_tokens", b"costed_cache_read_tokens", "costed_cache_write_1h_tokens", b"costed_cache_write_1h_tokens", "costed_cache_write_tokens", b"costed_cache_write_tokens", "costed_input_tokens", b"costed_input_tokens", "costed_output_tokens", b"costed_output_tokens", "input_tokens", b"input_tokens", "output_tokens", b"output_tokens", "requests", b"requests", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1500,6 +1524,9 @@ class MeterReading(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     NEED_FIELD_NUMBER: _builtins.int
     WANT_FIELD_NUMBER: _builtins.int
+    LEAST_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    ACCRUED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def reported(self) -> Global___Bill:
         """The cumulative usage that the provider reported, up to 2^62. A decrease is ignored."""
@@ -1528,6 +1555,22 @@ class MeterReading(_message.Message):
 
     @_builtins.property
     def want(self) -> Global___Bill: ...
+    @_builtins.property
+    def least(self) -> Global___Bill:
+        """If `need` is only a cautious guess, the part of it that the budgets must be able to pay. This
+        field and those below need rules version 4.
+        """
+
+    @_builtins.property
+    def start(self) -> Global___Bill:
+        """The bill of one newly granted call if the holder is lost. Without it, an expired hold is charged
+        in full.
+        """
+
+    @_builtins.property
+    def accrued(self) -> Global___Bill:
+        """With `start`, the part of `keep` to charge if the holder is lost."""
+
     def __init__(
         self,
         *,
@@ -1538,10 +1581,13 @@ class MeterReading(_message.Message):
         keep: Global___Bill | None = ...,
         need: Global___Bill | None = ...,
         want: Global___Bill | None = ...,
+        least: Global___Bill | None = ...,
+        start: Global___Bill | None = ...,
+        accrued: Global___Bill | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["confirmed_estimated", b"confirmed_estimated", "confirmed_reported", b"confirmed_reported", "estimated", b"estimated", "keep", b"keep", "need", b"need", "reported", b"reported", "want", b"want"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accrued", b"accrued", "confirmed_estimated", b"confirmed_estimated", "confirmed_reported", b"confirmed_reported", "estimated", b"estimated", "keep", b"keep", "least", b"least", "need", b"need", "reported", b"reported", "start", b"start", "want", b"want"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_estimated", b"confirmed_estimated", "confirmed_reported", b"confirmed_reported", "estimated", b"estimated", "keep", b"keep", "need", b"need", "reported", b"reported", "want", b"want"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accrued", b"accrued", "confirmed_estimated", b"confirmed_estimated", "confirmed_reported", b"confirmed_reported", "estimated", b"estimated", "keep", b"keep", "least", b"least", "need", b"need", "reported", b"reported", "start", b"start", "want", b"want"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1556,15 +1602,20 @@ class BudgetGrant(_message.Message):
     BUDGETED_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
     MARGIN_FIELD_NUMBER: _builtins.int
+    PRICING_FIELD_NUMBER: _builtins.int
     budgeted: _builtins.bool
     """Whether a budget binds the holder. If so, each call's estimate must come out of its grants."""
     margin: _builtins.int
     """With a grant, the tokens by which calls may exceed their estimates before the holder must draw
-    again.
+    again. A millionth of a dollar counts as one token.
     """
     @_builtins.property
     def granted(self) -> Global___Bill:
         """The estimates added to the hold."""
+
+    @_builtins.property
+    def pricing(self) -> Global___CallPricing:
+        """Set from rules version 4."""
 
     def __init__(
         self,
@@ -1572,11 +1623,86 @@ class BudgetGrant(_message.Message):
         budgeted: _builtins.bool = ...,
         granted: Global___Bill | None = ...,
         margin: _builtins.int = ...,
+        pricing: Global___CallPricing | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "pricing", b"pricing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgeted", b"budgeted", "granted", b"granted", "margin", b"margin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgeted", b"budgeted", "granted", b"granted", "margin", b"margin", "pricing", b"pricing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BudgetGrant: _TypeAlias = BudgetGrant  # noqa: Y015
+
+@_typing.final
+class CallPricing(_message.Message):
+    """How a holder's calls are priced."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIST_PROVIDER_FIELD_NUMBER: _builtins.int
+    LIST_MODEL_FIELD_NUMBER: _builtins.int
+    REQUESTS_PRICED_FIELD_NUMBER: _builtins.int
+    COST_BUDGETED_FIELD_NUMBER: _builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    list_provider: _builtins.str
+    """If the model's prices are imported, their provider in genai-prices. Calls should then carry
+    their own cost.
+    """
+    list_model: _builtins.str
+    """The listed model whose prices this one borrows, if any."""
+    requests_priced: _builtins.bool
+    """Whether the cluster charges a price for each request."""
+    cost_budgeted: _builtins.bool
+    """Whether a cost budget binds the holder."""
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
+        """The budgets that bind the holder, for use during an outage."""
+
+    def __init__(
+        self,
+        *,
+        list_provider: _builtins.str = ...,
+        list_model: _builtins.str = ...,
+        requests_priced: _builtins.bool = ...,
+        cost_budgeted: _builtins.bool = ...,
+        balances: _abc.Iterable[Global___BudgetBalance] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "requests_priced", b"requests_priced"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallPricing: _TypeAlias = CallPricing  # noqa: Y015
+
+@_typing.final
+class BudgetBalance(_message.Message):
+    """What calls can still spend of one budget."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BUDGET_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    budget: _builtins.str
+    """An opaque key that is the same for all holders."""
+    left: _builtins.int
+    """The balance less the estimates that are held, in thousandths of a unit-second."""
+    @_builtins.property
+    def weights(self) -> Global___Bill:
+        """The amount that one of each dimension spends."""
+
+    def __init__(
+        self,
+        *,
+        budget: _builtins.str = ...,
+        left: _builtins.int = ...,
+        weights: Global___Bill | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["weights", b"weights"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "left", b"left", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BudgetBalance: _TypeAlias = BudgetBalance  # noqa: Y015

@@ -20,6 +20,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.names import check_name
 from raftalloc.core.model.periods import (
     AMOUNT_S_MAX,
     COST,
@@ -247,6 +248,25 @@ def parse_unit_seconds(kind: str, text: str, field: str) -> int:
         remedy = f"use more than 0 and at most {largest}, {precision}"
         raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)
     return exact.numerator
+
+
+def build_spending_adjustment(
+    quota: str, kind: str, amount: object, reason: str, workflow: str
+) -> quotas_pb2.AdjustSpendingRequest:
+    """Convert a signed amount such as `-32.5` or `+2h`, or raise `InvalidRequest`."""
+    kind = parse_budget_kind(kind, "kind")
+    text = str(amount).strip()
+    is_credit = text.startswith("-")
+    unit_s = parse_unit_seconds(kind, text[1:] if is_credit else text.removeprefix("+"), "amount")
+    if not isinstance(reason, str) or not reason.strip() or not reason.isprintable():
+        raise InvalidRequest("reason", "must be one line of text", "say why, for the audit trail")
+    return quotas_pb2.AdjustSpendingRequest(
+        quota=check_name(quota, field="quota"),
+        kind=kind,
+        amount_unit_s=-unit_s if is_credit else unit_s,
+        reason=reason,
+        workflow=check_name(workflow, field="workflow", optional=True),
+    )
 
 
 def _parse_count_or_hours(kind: str, text: str, field: str) -> Fraction:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 from raftalloc.api.v1 import analytics_pb2, ledger_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.rate_limits import BILLED_DIMENSIONS
 from raftalloc.client.model.usage import parse_rates
+from raftalloc.core.model.costs import LIST
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 from raftalloc.values.prices import parse_token_price
@@ -17,6 +19,8 @@ from raftalloc.values.zones import parse_zone
 Price = ledger_pb2.Rate | analytics_pb2.TokenRate
 TokenRates = Mapping[str, Mapping[str, Amount | Mapping[str, Amount]]]
 """Prices per million by provider, then optionally by model, then by dimension."""
+FROM: Final = " from "
+"""Joins an imported price and its source, as in `2.5 from openai`."""
 
 
 def build_price_list(
@@ -86,10 +90,18 @@ def _parse_table(
         elif isinstance(price, Mapping):
             remedy = 'put a model name that has a dot in quotes, such as "gpt-4.1"'
             raise InvalidRequest(f"{field}.{key}", "is a table, not a price", remedy)
-        else:
+        elif key == LIST and not model:
             yield analytics_pb2.TokenRate(
+                provider=check_name(provider, field="token_rates"),
+                dimension=LIST,
+                source=check_name(str(price), field=f"{field}.{key}"),
+            )
+        else:
+            amount, _, source = price.partition(FROM) if isinstance(price, str) else (price, "", "")
+            yield analytics_pb2.TokenRate(
+                source=source,
                 provider=check_name(provider, field="token_rates"),
                 model=model,
                 dimension=parse_keyword(key, BILLED_DIMENSIONS, field=field),
-                micros_per_million=parse_token_price(price, field=f"{field}.{key}"),
+                micros_per_million=parse_token_price(amount, field=f"{field}.{key}"),
             )

@@ -16,7 +16,8 @@ from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 if TYPE_CHECKING:
     from datetime import datetime
 
-BILLED_DIMENSIONS: Final = tuple(each.name for each in throttle_pb2.Bill.DESCRIPTOR.fields)
+BILL_FIELDS: Final = tuple(each.name for each in throttle_pb2.Bill.DESCRIPTOR.fields)
+BILLED_DIMENSIONS: Final = tuple(name for name in BILL_FIELDS if not name.startswith("cost"))
 DIMENSIONS: Final = ("requests", "tokens", "input_tokens", "output_tokens")
 
 Rates = str | Sequence[str] | None

@@ -1215,6 +1215,26 @@ class QuotasService(Service):
             timeout=timeout,
         )
 
+    async def adjust_spending(
+        self,
+        request: quotas_pb2.AdjustSpendingRequest,
+        *,
+        timeout: float | None = None,
+    ) -> quotas_pb2.AdjustSpendingResponse:
+        """Corrects what a quota or a workflow has spent of its budgets of one kind.
+
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
+        below its own. Needs rules version 4.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
+        """
+        return await self._caller.write(
+            self._method("AdjustSpending"),
+            request,
+            quotas_pb2.AdjustSpendingResponse,
+            timeout=timeout,
+        )
+
 
 class ReservationsService(Service):
     """Manages reservations of capacity for future time windows."""

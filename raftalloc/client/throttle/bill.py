@@ -1,6 +1,6 @@
-"""Bills packed into one integer, with a 64-bit lane for each of `BILLED_DIMENSIONS`.
+"""Bills packed into one integer, with a 64-bit lane for each of `BILL_FIELDS`.
 
-Every call adds and compares bills, and this takes one operation for all seven dimensions. A lane
+Every call adds and compares bills, and this takes one operation for all dimensions. A lane
 that a subtraction makes negative has its top bit set.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2
-from raftalloc.client.model.rate_limits import BILLED_DIMENSIONS
+from raftalloc.client.model.rate_limits import BILL_FIELDS
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.errors import InvalidRequest
 
@@ -22,9 +22,13 @@ Bill = int
 
 LANE: Final = (1 << 64) - 1
 """The mask of the first lane, which counts requests."""
-_SHIFTS: Final = range(0, 64 * len(BILLED_DIMENSIONS), 64)
+_SHIFTS: Final = range(0, 64 * len(BILL_FIELDS), 64)
 SIGNS: Final = sum(1 << 63 << shift for shift in _SHIFTS)
 _SPLIT_TOKENS: Final = ~(LANE | LANE << 192)
+_COSTED_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_input_tokens")]
+_NANOS_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cost_nanos")]
+_COUNTS: Final = (1 << _NANOS_SHIFT) - 1
+_NANOS_PER_MICRO: Final = 1_000
 
 
 def pack(counts: Iterable[int]) -> Bill:
@@ -43,12 +47,16 @@ def of_cost(cost: Cost) -> Bill:
     return requests | tokens << 192
 
 
-def of_usage(requests: int, usage: object) -> Bill:
+def of_usage(requests: int, usage: object, *, takes_cost: bool = False) -> Bill:
+    """Pack a call's usage. Its cost is left out unless the cluster takes it."""
     if not isinstance(usage, TokenUsage):
         raise InvalidRequest(
             "usage", "is not a TokenUsage", "e.g. TokenUsage(input=900, output=40)"
         )
     cached = usage.cache_read | usage.cache_write << 64 | usage.cache_write_1h << 128
+    if takes_cost and usage.cost_nanos is not None:
+        tokens = usage.input | usage.output << 64 | cached << 128
+        return requests | tokens << _COSTED_SHIFT | usage.cost_nanos << _NANOS_SHIFT
     return requests | usage.input << 64 | usage.output << 128 | cached << 256
 
 
@@ -77,7 +85,16 @@ def of_counts(
 
 
 def count_tokens(bill: Bill) -> int:
-    return (bill >> 64) % LANE  # 2^64 is 1 modulo `LANE`, so this sums the lanes.
+    return ((bill & _COUNTS) >> 64) % LANE  # 2^64 is 1 modulo `LANE`, so this sums the lanes.
+
+
+def has_cost(bill: Bill) -> bool:
+    return bool(bill >> _COSTED_SHIFT)
+
+
+def count_margin(bill: Bill) -> int:
+    """Measure a bill in the unit of `BudgetGrant.margin`."""
+    return count_tokens(bill) + (bill >> _NANOS_SHIFT) // _NANOS_PER_MICRO
 
 
 def fits(bill: Bill, bound: Bill) -> bool:
@@ -102,9 +119,13 @@ def scale(bill: Bill, requests: int) -> Bill:
 def to_proto(bill: Bill, largest: int = 1 << 62) -> throttle_pb2.Bill | None:
     if not bill:
         return None
-    counts = zip(BILLED_DIMENSIONS, unpack(bill), strict=True)
-    return throttle_pb2.Bill(**{name: min(count, largest) for name, count in counts if count})
+    *counts, nanos = unpack(bill)
+    fields = zip(BILL_FIELDS, counts, strict=False)
+    return throttle_pb2.Bill(
+        **{name: min(count, largest) for name, count in fields if count},
+        cost_nanos=min(nanos, largest * _NANOS_PER_MICRO, 1 << 62),
+    )
 
 
 def from_proto(message: throttle_pb2.Bill) -> Bill:
-    return pack(getattr(message, name) for name in BILLED_DIMENSIONS)
+    return pack(getattr(message, name) for name in BILL_FIELDS)

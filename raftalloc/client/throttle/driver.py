@@ -55,7 +55,7 @@ class Driver:
         self.state = state
         self.lock = threading.Lock()
         self.loop = loop
-        self.abandoned: deque[tuple[Source, Cost, Bill]] = deque()
+        self.abandoned: deque[tuple[Source, Cost, Bill, Bill]] = deque()
         self._service = service
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
@@ -92,6 +92,19 @@ class Driver:
             self.wake()
             await asyncio.sleep(0.005)
 
+    def pricing(self) -> throttle_pb2.CallPricing | None:
+        return self.state.meter.pricing
+
+    def await_pricing(self) -> Iterator[float]:
+        """Yield the seconds to sleep until a draw has told how calls are priced, or has failed."""
+        with self.update() as state:
+            target = state.ask_pricing(clock())
+        deadline = clock() + DRAW_DEADLINE_S
+        delay = 0.001
+        while state.draws_ended < target and not state.is_cut_off and clock() < deadline:
+            yield delay
+            delay = min(2 * delay, 0.02)
+
     async def close(self) -> None:
         """Fail the waiters, and try once to report use and release the hold."""
         if self._is_closed:
@@ -121,14 +134,15 @@ class Driver:
         with self.lock:
             now = clock()
             while self.abandoned:
-                source, estimate, bill = self.abandoned.popleft()
+                source, estimate, bill, slack = self.abandoned.popleft()
+                self.state.meter.slack -= slack
                 self.state.settle(
                     source,
                     estimate,
                     estimate,
                     now,
                     CallOutcome.UNKNOWN,
-                    billed=(bill, bill, bill > LANE),
+                    billed=(bill, bill - slack, bill > LANE),
                 )
             request = self.state.poll(now)
             delay = self.state.next_poll(now) - now

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.client.model.names import check_name
-from raftalloc.client.throttle.bill import Bill, of_cost, of_usage
+from raftalloc.client.throttle.bill import Bill, excess, of_cost, of_usage
 from raftalloc.client.throttle.cost import Cost, check_cost
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.permit import Permit
-from raftalloc.client.throttle.usage import TokenUsage
+from raftalloc.client.throttle.usage import TokenUsage, UsageRange
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import RateLimited
@@ -22,7 +23,12 @@ from raftalloc.values.times import Duration, to_duration_ms
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.client.throttle.meter import Meter
+
 _TIMEOUT_S_MAX: Final = DURATION_MS_MAX // 1000
+_Bills = tuple[Bill, Bill, Bill]
+"""The `bill`, `least` and `slack` of a `Waiter`."""
 
 
 class _Limiter:
@@ -77,7 +83,7 @@ class RateLimiter(_Limiter):
         timeout: Duration | None = None,
         model: str = "",
         prepaid: bool = False,
-        usage: TokenUsage | None = None,
+        usage: TokenUsage | UsageRange | None = None,
     ) -> PendingPermit:
         """Wait until a call fits every applicable limit. Use with `async with` or `await`.
 
@@ -129,19 +135,41 @@ class RateLimiter(_Limiter):
         except RateLimited:
             return None
 
+    async def pricing(self, model: str) -> Callable[[], CallPricing | None]:
+        """Return a function for the cluster's latest word on how it prices a model's calls.
+
+        That is None before rules version 4, or if the cluster has not been reached.
+        """
+        driver = self._driver_for(model)
+        if not driver.state.meter.knows_pricing:
+            for delay in driver.await_pricing():
+                await asyncio.sleep(delay)
+        return driver.pricing
+
     async def _acquire(
-        self, cost: Cost, timeout: float | None, model: str, prepaid: bool, usage: TokenUsage | None
+        self,
+        cost: Cost,
+        timeout: float | None,
+        model: str,
+        prepaid: bool,
+        usage: TokenUsage | UsageRange | None,
     ) -> Permit:
         driver = self._driver_for(model)
-        bill = of_cost(cost) if usage is None else of_usage(cost[0], usage)
+        if usage is None:
+            bill = least = of_cost(cost)
+            slack = 0
+        else:
+            bill, least, slack = _to_bills(driver.state.meter, cost[0], usage)
         with driver.lock:
             source = driver.state.admit(cost, now := clock(), prepaid, bill)
+            if slack and source is not None:
+                driver.state.meter.slack += slack
         if source is None:
-            return await self._wait(driver, cost, timeout, prepaid, bill)
-        return Permit(driver, source, cost, now, bill)
+            return await self._wait(driver, cost, timeout, prepaid, (bill, least, slack))
+        return Permit(driver, source, cost, now, bill, slack)
 
     async def _wait(
-        self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bill: Bill
+        self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bills: _Bills
     ) -> Permit:
         loop = asyncio.get_running_loop()
         resolved = asyncio.Event()
@@ -150,7 +178,7 @@ class RateLimiter(_Limiter):
             with contextlib.suppress(RuntimeError):  # The caller's loop may have been closed.
                 loop.call_soon_threadsafe(resolved.set)
 
-        waiter = Waiter(cost, clock(), timeout, notify, is_prepaid=prepaid, bill=bill)
+        waiter = Waiter(cost, clock(), timeout, notify, None, prepaid, *bills)
         # This yields even after an immediate refusal, so a polling caller cannot starve the driver.
         with _queued(driver, waiter), contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout or None):
@@ -174,7 +202,7 @@ class SyncRateLimiter(_Limiter):
         timeout: Duration | None = None,
         model: str = "",
         prepaid: bool = False,
-        usage: TokenUsage | None = None,
+        usage: TokenUsage | UsageRange | None = None,
     ) -> Permit:
         """Block until a call fits every applicable limit. See `RateLimiter.acquire`."""
         cost = check_cost(requests, tokens, input_tokens, output_tokens)
@@ -199,26 +227,45 @@ class SyncRateLimiter(_Limiter):
         except RateLimited:
             return None
 
+    def pricing(self, model: str) -> Callable[[], CallPricing | None]:
+        """See `RateLimiter.pricing`."""
+        driver = self._driver_for(model)
+        if not driver.state.meter.knows_pricing and _running_loop() is not driver.loop:
+            for delay in driver.await_pricing():
+                time.sleep(delay)
+        return driver.pricing
+
     def _acquire(
-        self, cost: Cost, timeout: float | None, model: str, prepaid: bool, usage: TokenUsage | None
+        self,
+        cost: Cost,
+        timeout: float | None,
+        model: str,
+        prepaid: bool,
+        usage: TokenUsage | UsageRange | None,
     ) -> Permit:
         driver = self._driver_for(model)
-        bill = of_cost(cost) if usage is None else of_usage(cost[0], usage)
+        if usage is None:
+            bill = least = of_cost(cost)
+            slack = 0
+        else:
+            bill, least, slack = _to_bills(driver.state.meter, cost[0], usage)
         with driver.lock:
             source = driver.state.admit(cost, now := clock(), prepaid, bill)
+            if slack and source is not None:
+                driver.state.meter.slack += slack
         if source is None:
-            return self._wait(driver, cost, timeout, prepaid, bill)
-        return Permit(driver, source, cost, now, bill)
+            return self._wait(driver, cost, timeout, prepaid, (bill, least, slack))
+        return Permit(driver, source, cost, now, bill, slack)
 
     def _wait(
-        self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bill: Bill
+        self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bills: _Bills
     ) -> Permit:
         if _running_loop() is driver.loop:
             raise RuntimeError(
                 "cannot block on the manager's own loop; use manager.asynchronous.rate_limiter"
             )
         resolved = threading.Event()
-        waiter = Waiter(cost, clock(), timeout, resolved.set, is_prepaid=prepaid, bill=bill)
+        waiter = Waiter(cost, clock(), timeout, resolved.set, None, prepaid, *bills)
         with _queued(driver, waiter):
             resolved.wait(timeout or None)
         return _unwrap(driver, waiter)
@@ -250,6 +297,22 @@ class PendingPermit(Coroutine[Any, Any, Permit]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._permit.__exit__(kind, error, traceback)
+
+
+def _to_bills(meter: Meter, requests: int, usage: TokenUsage | UsageRange) -> _Bills:
+    takes_cost = meter.takes_cost
+    if not isinstance(usage, UsageRange):
+        bill = of_usage(requests, usage, takes_cost=takes_cost)
+        return bill, bill, 0
+    least = of_usage(requests, usage.least, takes_cost=takes_cost)
+    if meter.pricing is None:  # This cluster would refuse and charge a cautious estimate in full.
+        return least, least, 0
+    bill = least
+    if usage.held is not usage.least:
+        bill = of_usage(requests, usage.held, takes_cost=takes_cost)
+    slack = excess(bill, of_usage(requests, usage.start, takes_cost=takes_cost))
+    meter.start = bill - slack
+    return bill, least, slack
 
 
 def _seconds(timeout: Duration) -> float:
@@ -286,6 +349,6 @@ def _queued(driver: Driver, waiter: Waiter) -> Iterator[None]:
 def _unwrap(driver: Driver, waiter: Waiter) -> Permit:
     assert waiter.result is not None
     if isinstance(waiter.result, Source):
-        return Permit(driver, waiter.result, waiter.cost, clock(), waiter.bill)
+        return Permit(driver, waiter.result, waiter.cost, clock(), waiter.bill, waiter.slack)
     # Waiters can share an exception, whose traceback would otherwise grow with each of them.
     raise waiter.result.with_traceback(None)

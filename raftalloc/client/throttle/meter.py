@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from raftalloc.api.v1.throttle_pb2 import DrawResponse, MeterReading
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1.throttle_pb2 import CallPricing, DrawResponse, MeterReading
 from raftalloc.client.throttle import bill as bills
 from raftalloc.client.throttle.bill import LANE, SIGNS, Bill
 from raftalloc.values.rates import COUNT_MAX
+
+if TYPE_CHECKING:
+    from raftalloc.client.throttle.waiters import Waiter, WaitQueue
 
 
 class Meter:
@@ -18,11 +23,21 @@ class Meter:
         guard: A call may start unless `(ceiling - admitted - estimate) & guard`. 0 without a budget.
         is_recorded: Whether the cluster keeps bills.
         need: The estimate that the latest draw had to cover.
+        pricing: How the cluster prices calls. None before rules version 4.
+        knows_pricing: Whether `pricing` is from a reply, and has not been doubted since.
+        takes_cost: Whether bills should carry the costs of calls.
+        slack: The part of the running calls' estimates that they have not yet incurred.
+        start: The bill of the latest call with slack, as of its admission.
     """
 
     def __init__(self) -> None:
         self.admitted = self.ceiling = self.guard = self.need = 0
         self.is_recorded = False
+        self.pricing: CallPricing | None = None
+        self.knows_pricing = False
+        self.takes_cost = False
+        self.slack = 0
+        self.start = 0
         self._ended = self._reported = self._estimated = 0
         self._sent = self._confirmed = (0, 0)
         self._sample = self._sampled_until = 0
@@ -50,7 +65,7 @@ class Meter:
             self._reported += actual
         if actual is estimate or not (estimate - actual) & self.guard:
             return False
-        self._overrun += bills.count_tokens(bills.excess(actual, estimate))
+        self._overrun += bills.count_margin(bills.excess(actual, estimate))
         if self._overrun <= self._margin:
             return False
         self.ceiling = self.admitted
@@ -63,44 +78,67 @@ class Meter:
         self.settle(earlier, actual, is_estimated)
 
     def charge_in_flight(self) -> None:
-        self._estimated += self.admitted - self._ended
+        self._estimated += self.admitted - self._ended - self.slack
+        self.slack = 0
         self._ended = self.admitted
 
-    def read(self, need: Bill, queued: Bill, kept_calls: int, wanted_calls: int) -> MeterReading:
+    def read(
+        self, head: Waiter | None, queue: WaitQueue, kept_calls: int, wanted_calls: int
+    ) -> MeterReading:
         """Give back surplus stock, and describe the bill for a draw that keeps and wants these calls."""
         self._sample = self.admitted - self._sampled_until or self._sample
         self._sampled_until = self.admitted
         self._overrun = 0
-        self.need = need
+        need = head.bill if head else 0
+        queued = queue.bill
+        self.need = head.least if head else 0
         calls_ahead = max(0, kept_calls + wanted_calls - (queued & LANE))
         ahead = bills.scale(self._sample + queued, calls_ahead)
         stock = bills.excess(self.ceiling, self.admitted) if kept_calls else 0
         stock -= bills.excess(stock, ahead)
         self.ceiling, self._sent = self.admitted + stock, self._totals()
-        return MeterReading(
+        running = (self.admitted - self._ended) & ~LANE
+        reading = MeterReading(
             reported=bills.to_proto(self._sent[0]),
             estimated=bills.to_proto(self._sent[1]),
             confirmed_reported=bills.to_proto(self._confirmed[0]),
             confirmed_estimated=bills.to_proto(self._confirmed[1]),
-            keep=bills.to_proto(stock + ((self.admitted - self._ended) & ~LANE), COUNT_MAX),
+            keep=bills.to_proto(stock + running, COUNT_MAX),
             need=bills.to_proto(need),
             want=bills.to_proto(queued + ahead - stock, COUNT_MAX),
         )
+        if self.need != need:
+            reading.MergeFrom(MeterReading(least=bills.to_proto(self.need)))
+        if self.start:
+            start = bills.scale(queued - queue.slack, 1) or self.start
+            accrued = running - self.slack + bills.scale(start, stock & LANE)
+            reading.MergeFrom(
+                MeterReading(
+                    start=bills.to_proto(start, COUNT_MAX),
+                    accrued=bills.to_proto(accrued, COUNT_MAX),
+                )
+            )
+        return reading
 
     def on_response(self, response: DrawResponse) -> None:
         grant = response.billing
         self._confirmed, self.is_recorded = self._sent, response.HasField("billing")
         self.guard = SIGNS if grant.budgeted else 0
+        self.pricing = grant.pricing if grant.HasField("pricing") else None
+        self.knows_pricing = True
+        self.takes_cost = bool(grant.pricing.list_provider)
         if grant.HasField("granted"):
             self._margin = grant.margin
             if self._overrun <= grant.margin:
                 self.ceiling += bills.from_proto(grant.granted)
 
-    def on_refused(self) -> None:
+    def on_refused(self, *, is_unpriced: bool) -> None:
         """Record that a budget refused the draw, after taking its reading."""
         self._confirmed = self._sent
         self.is_recorded = True
         self.guard = SIGNS
+        if is_unpriced:  # The operator may import prices before the next call.
+            self.knows_pricing = False
 
     def _totals(self) -> tuple[Bill, Bill]:
         # A permit need not be settled, so its requests count from its admission.

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.model.rate_limits import DIMENSIONS, check_count
-from raftalloc.client.throttle.bill import LANE, Bill, of_cost, of_counts, of_usage
+from raftalloc.client.throttle.bill import LANE, Bill, has_cost, of_cost, of_counts, of_usage
+from raftalloc.client.throttle.bill import excess as bill_excess
 from raftalloc.client.throttle.cost import Cost, check_cost, excess, maximum
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.feedback import LIMIT, PAUSE_S_MAX, SUCCESS, CallOutcome, ErrorScope
@@ -28,7 +29,7 @@ class Permit:
     `UNKNOWN` after any other exception. A permit that is garbage collected costs its estimate too.
     """
 
-    __slots__ = ("_admitted_at", "_bill", "_driver", "_estimate", "_source")
+    __slots__ = ("_admitted_at", "_bill", "_driver", "_estimate", "_slack", "_source")
 
     def __init__(
         self,
@@ -37,6 +38,7 @@ class Permit:
         estimate: Cost,
         admitted_at: float | None = None,
         bill: Bill | None = None,
+        slack: Bill = 0,
     ) -> None:
         # The estimate, until reported usage replaces it.
         self._bill: Bill | None = of_cost(estimate) if bill is None else bill
@@ -44,6 +46,7 @@ class Permit:
         self._driver = driver
         self._source: Source | None = source
         self._estimate = estimate
+        self._slack = slack
 
     @property
     def settled(self) -> bool:
@@ -133,7 +136,8 @@ class Permit:
             estimate[3] if outputs is None else outputs,
         )
         if usage is not None:
-            return actual, of_usage(estimate[0], usage), usage.estimated
+            takes_cost = self._driver.state.meter.takes_cost
+            return actual, of_usage(estimate[0], usage, takes_cost=takes_cost), usage.estimated
         bill, is_estimated = of_counts(
             self._bill or estimate[0],
             None if tokens is None else actual[1],
@@ -141,6 +145,28 @@ class Permit:
             None if outputs is None else actual[3],
         )
         return actual, bill, is_estimated
+
+    def report_progress(self, usage: TokenUsage) -> None:
+        """Report what the running call has used so far. This does no I/O.
+
+        If this process dies, the call is billed this usage instead of its whole estimate. A cluster
+        before rules version 4 ignores it.
+
+        Raises:
+            InvalidRequest: `usage` is not a `TokenUsage`.
+        """
+        meter = self._driver.state.meter
+        requests = self._estimate[0]
+        incurred = of_usage(requests, usage, takes_cost=meter.takes_cost)
+        with self._driver.lock:
+            if self._source is None or self._bill is None or meter.pricing is None:
+                return
+            # The estimate and the usage are in different lanes if prices were imported meanwhile.
+            if has_cost(incurred) == has_cost(self._bill):
+                slack = bill_excess(self._bill, incurred)
+                meter.slack += slack - self._slack
+                meter.start = meter.start or self._bill
+                self._slack = slack
 
     def report_remaining(
         self,
@@ -181,6 +207,8 @@ class Permit:
             self._source = None
             if source is None:
                 return
+            if self._slack:
+                driver.state.meter.slack -= self._slack
             billed = self._bill or 0, bill, is_estimated
             self._estimate, self._bill = actual, bill if is_estimated else None
             is_due = driver.state.settle(
@@ -215,7 +243,7 @@ class Permit:
     def __del__(self) -> None:
         source = self._source
         if source is not None:
-            self._driver.abandoned.append((source, self._estimate, self._bill or 0))
+            self._driver.abandoned.append((source, self._estimate, self._bill or 0, self._slack))
 
 
 def _check_outcome(outcome: object, reason: object, scope: object) -> None:

@@ -14,6 +14,7 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.client.throttle.credit import Credit, OutagePolicy
 from raftalloc.client.throttle.driver import Driver
 from raftalloc.client.throttle.limiter import RateLimiter
 from raftalloc.client.throttle.state import LimiterState
@@ -79,7 +80,14 @@ class UnboundLimiters:
 class LimiterRegistry:
     """Keeps one driver for each caller and model. Create and close it on the manager's loop."""
 
-    def __init__(self, service: ThrottleService, *, outage_timeout: float) -> None:
+    def __init__(
+        self,
+        service: ThrottleService,
+        *,
+        outage_timeout: float,
+        outage_policy: OutagePolicy | None = None,
+    ) -> None:
+        self._outage_policy = outage_policy
         self._service = service
         self._outage_timeout = outage_timeout
         self._loop = asyncio.get_running_loop()
@@ -106,7 +114,10 @@ class LimiterRegistry:
             driver = self._drivers.get(key)
             if driver is None:
                 holder = os.urandom(12).hex()
-                state = LimiterState(caller, holder, outage_timeout=self._outage_timeout)
+                credit = Credit(self._outage_policy) if self._outage_policy else None
+                state = LimiterState(
+                    caller, holder, outage_timeout=self._outage_timeout, credit=credit
+                )
                 driver = self._drivers[key] = Driver(state, self._service, self._loop)
             return driver
 
@@ -116,6 +127,10 @@ class LimiterRegistry:
             if name in ("", driver.state.caller.name):
                 with driver.update() as state:
                     state.invalidate()
+
+    @property
+    def has_unreported_bills(self) -> bool:
+        return any(driver.state.meter.has_news for driver in self._all_drivers())
 
     async def flush(self) -> None:
         await asyncio.gather(*(driver.flush() for driver in self._all_drivers()))

@@ -24,6 +24,7 @@ from raftalloc.client.throttle import bill as bills
 from raftalloc.client.throttle import cost as costs
 from raftalloc.client.throttle.bill import Bill
 from raftalloc.client.throttle.cost import LARGEST, ZERO, Cost
+from raftalloc.client.throttle.credit import Credit
 from raftalloc.client.throttle.demand import DemandEstimator
 from raftalloc.client.throttle.fallback import Fallback
 from raftalloc.client.throttle.feedback import LIMIT, SUCCESS, CallOutcome, ErrorScope, Feedback
@@ -80,20 +81,29 @@ class _Outage:
 class LimiterState:
     """Decides which calls to admit, and when and how much to draw."""
 
-    def __init__(self, caller: ThrottleCaller, holder: str, *, outage_timeout: float) -> None:
+    def __init__(
+        self,
+        caller: ThrottleCaller,
+        holder: str,
+        *,
+        outage_timeout: float,
+        credit: Credit | None = None,
+    ) -> None:
         """Create an idle limiter.
 
         Args:
             caller: The identity that selects the limits.
             holder: An ID that no other limiter has used.
             outage_timeout: Seconds of an outage after which calls without a fallback rate fail.
+            credit: If set, it admits calls during an outage.
         """
         self.caller = caller
         self._holder = holder
         self._provider = caller.name  # An allocation's limiter learns it from the cluster.
         self._outage_timeout = outage_timeout
+        self._credit = credit
         self._hold = Hold()
-        self._meter = Meter()
+        self.meter = Meter()
         self._source = Source(self._hold.epoch)
         self._queue = WaitQueue()
         self._demand = DemandEstimator()
@@ -131,7 +141,7 @@ class LimiterState:
         self, cost: Cost, now: float, is_prepaid: bool = False, bill: Bill = 0
     ) -> Source | None:
         """Admit a call from the stock, or return None. This never brings `next_poll` forward."""
-        meter = self._meter
+        meter = self.meter
         admitted = meter.admitted + (bill or bills.of_cost(cost))
         if (meter.ceiling - admitted) & meter.guard:  # `Meter.allows`, inlined.
             return None
@@ -161,6 +171,7 @@ class LimiterState:
         """Withdraw a call, and refund its tokens if it had just been admitted."""
         self._queue.discard(waiter)
         if isinstance(waiter.result, Source):
+            self.meter.slack -= waiter.slack
             self.settle(
                 waiter.result,
                 waiter.cost,
@@ -187,7 +198,11 @@ class LimiterState:
         `billed` has the arguments of `Meter.settle`, which by default follow from the costs.
         """
         held, bill, is_estimated = billed or (bills.of_cost(estimate), bills.of_cost(actual), False)
-        is_overrun = self._meter.settle(held, bill, is_estimated)
+        is_overrun = self.meter.settle(held, bill, is_estimated)
+        if self._credit is not None and self._outage is not None:
+            self._credit.charge(bill, refund=held)
+            if self._queue.head is not None:  # The refund may admit the next call.
+                self._serve(now)
         if source.is_fallback:
             # A refund to a bucket that has refilled meanwhile would exceed the bound.
             self._fallback.charge(costs.excess(actual, estimate), now)
@@ -230,15 +245,27 @@ class LimiterState:
     def amend(self, overrun: Cost, earlier: Bill, actual: Bill, is_estimated: bool) -> None:
         """Replace the estimated bill of a settled call, and charge the limits its extra use."""
         self._hold.add_overrun(overrun)
-        self._meter.amend(earlier, actual, is_estimated)
+        self.meter.amend(earlier, actual, is_estimated)
         self._report_soon()
 
     def flush(self, now: float) -> int:
         """Report the bill at once. Return the value of `draws_ended` from which that is done."""
-        if not self._meter.has_news:
+        if not self.meter.has_news:
             return 0
         self._report_at = now
         return self._sequence + 1
+
+    def ask_pricing(self, now: float) -> int:
+        """Draw at once to learn `Meter.pricing`. Return the value of `draws_ended` from which it is known."""
+        if self._draw is not None:
+            return self._sequence
+        self._report_at = now
+        return self._sequence + 1
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the limiter has stopped, or cannot reach the cluster."""
+        return self._stopped is not None or self._outage is not None
 
     @property
     def draws_ended(self) -> int:
@@ -275,12 +302,15 @@ class LimiterState:
         is_known = now < self._held_until or self._is_in_line or self._fallback.is_leased(now)
         self.stop(error)
         self._hold.charge_in_flight()
-        self._meter.charge_in_flight()
+        self.meter.charge_in_flight()
         if self._probe == DrawRequest.PROBE_RUNNING:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         if self._draw is not None:
             self._feedback.restore(self._draw.feedback, now)
-        elif not is_known and self._report_at == self._deferred_at == math.inf:
+        elif (
+            not (is_known or self.meter.has_news)
+            and self._report_at == self._deferred_at == math.inf
+        ):
             return None
         request = self._start_draw(now)
         request.running = 0
@@ -312,7 +342,9 @@ class LimiterState:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         if self._hold.confirm(had_expired=response.fresh):
             self._report_soon()
-        self._meter.on_response(response)
+        self.meter.on_response(response)
+        if self._credit is not None:
+            self._credit.renew(self.meter.pricing)
         self._source = Source(self._hold.epoch)
         self._held_until = self._sent_at + response.hold_ms / 1000
         self._fallback.renew(response.fallback, self._sent_at + response.fallback_ms / 1000, now)
@@ -403,10 +435,10 @@ class LimiterState:
                 self._max_cost = None  # Find all oversized calls with one draw.
             return
         if isinstance(error, Rejected) and error.code in BUDGET_REFUSALS:
-            self._meter.on_refused()
+            self.meter.on_refused(is_unpriced=error.code == "UNPRICED_MODEL")
             self._halt(math.inf)
             for waiter in self._queue:  # A smaller call may still fit.
-                if bills.fits(self._meter.need, waiter.bill):
+                if bills.fits(self.meter.need, waiter.least):
                     self._queue.resolve(waiter, error)
             return
         # The limit may be created again, so a later call tries afresh.
@@ -424,9 +456,11 @@ class LimiterState:
             since = self._outage.since
             error = error if cause else self._outage.error
         self._outage = _Outage(since, now, error)
+        if self._credit is not None:
+            self._credit.on_unreachable(since)
         if cause and now < self._held_until:
             self._report_soon()
-        elif cause and self._meter.has_news:
+        elif cause and self.meter.has_news:
             self._deferred_at = now + RENEW_INTERVAL_S
         self._serve(now)
         for waiter in self._queue:
@@ -439,18 +473,28 @@ class LimiterState:
     def _serve(self, now: float) -> None:
         """Admit waiters in order of arrival, so that small calls cannot starve a large one."""
         while (head := self._queue.head) is not None:
-            if self._meter.allows(head.bill) and self._hold.spend(head.cost, now):
+            if self.meter.allows(head.bill) and self._hold.spend(head.cost, now):
                 self._admit_waiter(head, self._source, now)
-            elif self._outage is not None and self._fallback.ready_at(head.cost, now) <= now:
+            elif self._outage is not None and self._may_go_alone(head, now):
                 self._fallback.charge(head.cost, now)
-                self._meter.admitted += head.bill
+                if self._credit is not None:
+                    self._credit.charge(head.bill)
+                self.meter.admitted += head.bill
+                self.meter.slack += head.slack
                 self._queue.resolve(head, _FALLBACK)
                 self._report_soon()  # Only a draw can detect the end of the outage.
             else:
                 return
 
+    def _may_go_alone(self, waiter: Waiter, now: float) -> bool:
+        """Check whether a call can start without the cluster. A fallback rate takes precedence."""
+        if self._credit is None or self._fallback.is_leased(now):
+            return self._fallback.ready_at(waiter.cost, now) <= now
+        return self._fallback.paused_until <= now and self._credit.covers(waiter.least, now)
+
     def _admit_waiter(self, waiter: Waiter, source: Source, now: float) -> None:
-        self._meter.admitted += waiter.bill
+        self.meter.admitted += waiter.bill
+        self.meter.slack += waiter.slack
         self._demand.record_backlog(waiter.cost, now)
         self._queue.resolve(
             waiter, self._prepay(source, waiter.cost) if waiter.is_prepaid else source
@@ -462,7 +506,7 @@ class LimiterState:
 
     def _admit_probe(self, now: float) -> None:
         head = self._queue.head
-        if head is not None and self._meter.allows(head.bill) and self._hold.spend(head.cost, now):
+        if head is not None and self.meter.allows(head.bill) and self._hold.spend(head.cost, now):
             self._probe = DrawRequest.PROBE_RUNNING
             self._admit_waiter(head, Source(self._hold.epoch, is_probe=True), now)
         self._halt(math.inf)
@@ -516,7 +560,7 @@ class LimiterState:
         due = min(self._report_at, self._deferred_at)
         has_calls = any(self._hold.in_flight) or self._probe == DrawRequest.PROBE_RUNNING
         has_slots = self._pacer.counts_running and self._hold.running
-        if (has_calls or has_slots or self._meter.has_holds) and self._held_until > -math.inf:
+        if (has_calls or has_slots or self.meter.has_holds) and self._held_until > -math.inf:
             due = min(due, self._sent_at + RENEW_INTERVAL_S)
         if (head := self._queue.head) is not None:
             all_fit = costs.fits(self._queue.largest, self._max_cost or ZERO)
@@ -547,8 +591,8 @@ class LimiterState:
             probe=self._probe,
             fallback=self._stopped is None,
             sleep=True,
-            billing=self._meter.read(
-                head.bill if head and need[0] else 0, self._queue.bill, self._hold.stock[0], want[0]
+            billing=self.meter.read(
+                head if need[0] else None, self._queue, self._hold.stock[0], want[0]
             ),
             timeout_ms=timeout_ms,
             running=min(self._hold.running, COUNT_MAX),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftalloc.client.model.rate_limits import check_count
 from raftalloc.errors import InvalidRequest
@@ -20,6 +21,8 @@ class TokenUsage:
         cache_write: Input tokens written to it.
         cache_write_1h: Input tokens written to it for an hour, where that has its own price.
         estimated: Whether the counts are a guess, because the provider reported none.
+        cost_nanos: The call's cost in billionths of a US dollar, if it is known. It replaces the
+            model's flat prices if those are imported.
 
     Raises:
         InvalidRequest: A count is not a whole number from 0 to 10^12.
@@ -31,11 +34,29 @@ class TokenUsage:
     cache_write: int = 0
     cache_write_1h: int = 0
     estimated: bool = False
+    cost_nanos: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("input", "output", "cache_read", "cache_write", "cache_write_1h"):
             count = getattr(self, name)
             if type(count) is not int or not 0 <= count <= COUNT_MAX:
                 object.__setattr__(self, name, check_count(count, f"usage.{name}", 0))
+        nanos = self.cost_nanos
+        if nanos is not None and (type(nanos) is not int or not 0 <= nanos <= COUNT_MAX):
+            object.__setattr__(self, "cost_nanos", check_count(nanos, "usage.cost_nanos", 0))
         if not isinstance(self.estimated, bool):
             raise InvalidRequest("usage.estimated", "is not a boolean", "pass True or False")
+
+
+class UsageRange(NamedTuple):
+    """The estimates for a call that will report its progress.
+
+    Attributes:
+        held: The amount that budgets keep free while the call runs.
+        least: The amount that they must be able to pay for it to start.
+        start: The bill if this process dies before it reports any progress.
+    """
+
+    held: TokenUsage
+    least: TokenUsage
+    start: TokenUsage

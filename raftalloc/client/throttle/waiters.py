@@ -39,6 +39,8 @@ class Waiter:
         result: The source of the tokens, or the error to raise.
         is_prepaid: Whether the call is charged on admission.
         bill: The estimate that budgets hold. Defaults to the cost before any cap.
+        least: The part of `bill` that the budgets must be able to pay. Defaults to all.
+        slack: The part of `bill` that is not charged if the limiter is lost.
     """
 
     cost: Cost
@@ -48,9 +50,12 @@ class Waiter:
     result: Source | RaftallocError | None = None
     is_prepaid: bool = False
     bill: Bill = 0
+    least: Bill = 0
+    slack: Bill = 0
 
     def __post_init__(self) -> None:
         self.bill = self.bill or of_cost(self.cost)
+        self.least = self.least or self.bill
 
     @property
     def deadline(self) -> float:
@@ -64,6 +69,7 @@ class WaitQueue:
         head: The oldest waiter.
         total: The sum of the costs.
         bill: The sum of the bills.
+        slack: The sum of their slack.
         largest: An upper bound on each cost.
         non_waiting: The calls with a timeout of 0, which only wait for the cluster's answer.
     """
@@ -72,6 +78,7 @@ class WaitQueue:
         self.head: Waiter | None = None
         self.total = ZERO
         self.bill = 0
+        self.slack = 0
         self.largest = ZERO
         self.non_waiting: dict[Waiter, None] = {}
         self._waiters: OrderedDict[Waiter, None] = OrderedDict()
@@ -86,6 +93,7 @@ class WaitQueue:
         self.head = self.head or waiter
         self.total = add(self.total, waiter.cost)
         self.bill += waiter.bill
+        self.slack += waiter.slack
         self.largest = maximum(self.largest, waiter.cost)
 
     def discard(self, waiter: Waiter) -> None:
@@ -95,6 +103,7 @@ class WaitQueue:
             self.head = next(iter(self._waiters), None)
             self.total = subtract(self.total, waiter.cost)
             self.bill -= waiter.bill
+            self.slack -= waiter.slack
 
     def resolve(self, waiter: Waiter, result: Source | RaftallocError) -> None:
         self.discard(waiter)

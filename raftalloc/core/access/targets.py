@@ -102,6 +102,8 @@ def _management_targets(state: State, command: Command) -> Iterator[Target]:
     match command:
         case commands.SetQuota():
             yield from _quota_targets(state, command.name, command.parent)
+        case commands.AdjustSpending():
+            yield Target("quota", command.quota, is_settings=True)
         case commands.DeleteQuota():
             yield Target("agent_type", command.name, is_settings=True)
         case commands.ApplyQuotas():

@@ -48,6 +48,7 @@ _QUOTA_EVENTS: Final = (
     events.BudgetDelegated,
     events.BudgetReached,
     events.BudgetRenewed,
+    events.SpendingAdjusted,
     adjustments.QuotaAdjusted,
     quota_spec.QuotaBurst,
     quota_spec.QuotaOverrun,

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.model.billing import CallsBilled
+from raftalloc.core.model.events import SpendingAdjusted
 from raftalloc.core.model.pricing import PriceTable
+from raftalloc.core.model.quota_spec import SECOND_MS
 from raftalloc.core.quota import spending
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
@@ -47,6 +49,17 @@ def _bill(state: State, event: CallsBilled, estimated_ms: int) -> None:
                 is_charged = True
         if is_charged:
             _store(state, quota, workflow, accounts)
+
+
+def apply_adjustment(state: State, event: SpendingAdjusted) -> None:
+    quota = state.quotas.row(event.quota)
+    accounts = state.budgets.stored(quota, event.workflow)
+    for account in accounts:
+        if account.budget.kind == event.kind:
+            account.adjust(event.amount * SECOND_MS, state.now_ms)
+    _store(state, quota, event.workflow, accounts)
+    state.budgets.dirty_rows[quota] = None
+    invalidation.wake_all(state)
 
 
 def tally_allocation(state: State, row: int, sign: int) -> None:

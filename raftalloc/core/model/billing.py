@@ -2,6 +2,9 @@
 
 A bill is a `Vector` over `BILLED_DIMENSIONS`. Unlike those of a rate limit's cost, they are
 disjoint: `tokens` counts only the tokens that the caller did not split any further.
+
+A call can also carry its own cost, `COST_NANOS`. Its tokens then go in the `COSTED` dimensions, so that
+a sum of calls with and without a cost can still be priced either way.
 """
 
 from __future__ import annotations
@@ -20,6 +23,9 @@ CACHE_WRITE_1H: Final = "cache_write_1h_tokens"
 CACHE_DIMENSIONS: Final = (CACHE_READ, CACHE_WRITE, CACHE_WRITE_1H)
 TOKEN_DIMENSIONS: Final = (INPUT, OUTPUT, TOKENS, *CACHE_DIMENSIONS)
 BILLED_DIMENSIONS: Final = ("requests", *TOKEN_DIMENSIONS)
+COSTED: Final = {f"costed_{name}": name for name in (INPUT, OUTPUT, *CACHE_DIMENSIONS)}
+"""The dimensions for the tokens of calls that carry their cost, each with its plain dimension."""
+COST_NANOS: Final = "cost_nanos"
 
 BUDGET_HELD: Final = "BUDGET_HELD"
 """The reason for granting nothing while the rest of a budget is held for other calls."""
@@ -44,6 +50,9 @@ class MeterReading:
     keep: Vector = ()
     need: Vector = ()
     want: Vector = ()
+    least: Vector = ()
+    start: Vector = ()
+    accrued: Vector = ()
 
 
 NO_READING: Final = MeterReading()
@@ -74,6 +83,7 @@ class CallsBilled:
         estimated_total: The holder's cumulative estimates.
         revocable: The estimates that the holder can still take back.
         estimated_ms: Time when the latest of them was added.
+        accrued: The part of the hold to charge if the holder is lost. If empty, all of it.
     """
 
     name: str
@@ -96,3 +106,4 @@ class CallsBilled:
     estimated_total: Vector = ()
     revocable: Vector = ()
     estimated_ms: int = 0
+    accrued: Vector = ()

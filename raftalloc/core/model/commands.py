@@ -511,6 +511,17 @@ class DelegateBudget:
 
 
 @dataclass(frozen=True, slots=True)
+class AdjustSpending:
+    """Add unit-seconds to a quota's or a workflow's spending, or take them off if negative."""
+
+    quota: str
+    kind: str
+    amount: int
+    reason: str
+    workflow: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class ReturnBudget:
     """End a delegation and all of its descendants."""
 
@@ -591,6 +602,7 @@ Command = (
     | bindings.Rebind
     | bindings.ReplaceVictims
     | CloseSession
+    | AdjustSpending
 )
 
 

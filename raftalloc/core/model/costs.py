@@ -11,6 +11,10 @@ PRICES_MAX: Final = 1_000
 TOKEN_PRICES_MAX: Final = 5_000
 PRICE_DATES_MAX: Final = 100
 """Distinct effective times in a price list. A report reads the rollups once for each."""
+LIST: Final = "list"
+"""The dimension of an entry that has no price, and only names the source of a provider's list prices."""
+LIST_CURRENCIES: Final = ("USD", "$", "US$")
+"""The labels for the currency of list prices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,13 +32,17 @@ class Price:
 
 @dataclass(frozen=True, slots=True)
 class TokenPrice:
-    """The price of a million tokens or requests, in 10^-12 of the currency unit."""
+    """The price of a million tokens or requests, in 10^-12 of the currency unit.
+
+    An imported price has a `source`; see `TokenRate` in analytics.proto.
+    """
 
     provider: str
     dimension: str
     picos: int
     model: str = ""
     effective_ms: int = 0
+    source: str = ""
 
 
 @dataclass(frozen=True, slots=True)

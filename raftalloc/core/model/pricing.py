@@ -10,11 +10,13 @@ from raftalloc.core.model.billing import (
     BILLED_DIMENSIONS,
     CACHE_WRITE,
     CACHE_WRITE_1H,
+    COST_NANOS,
+    COSTED,
     INPUT,
     OUTPUT,
     TOKEN_DIMENSIONS,
 )
-from raftalloc.core.model.costs import PricesSet
+from raftalloc.core.model.costs import LIST, LIST_CURRENCIES, PricesSet
 from raftalloc.core.model.gpu_models import covers
 from raftalloc.core.model.periods import TOKENS
 from raftalloc.core.model.quantities import GPU, base_kind, unit_scale
@@ -34,6 +36,8 @@ _COVERED_BY: Final = dict.fromkeys(TOKEN_DIMENSIONS, (TOKENS,)) | {
 _SEPARATOR: Final = "\x1f"
 """Names cannot contain control characters."""
 _MATCHES_MAX: Final = 10_000
+OWN_COST: Final = {**dict.fromkeys(COSTED, 0), COST_NANOS: 1_000}
+"""The prices, in units of 10^-12, that charge a call the cost that it carries."""
 
 
 def price_class(attributes: Iterable[tuple[str, str]], devices: Sequence[str]) -> str:
@@ -130,6 +134,8 @@ class PriceTable:
         )
         self._listed: dict[str, dict[str, dict[str, int]]] = {}
         self._resolved: dict[tuple[str, str], dict[str, int]] = {}
+        self._sources: dict[tuple[str, str], dict[str, str]] = {}
+        self._has_list_currency = prices.currency.upper() in LIST_CURRENCIES
         for each in work.counted(sorted(prices.token_prices, key=lambda p: p.effective_ms), 1):
             if each.effective_ms <= at_ms:
                 listed = self._listed.setdefault(each.provider, {}).setdefault(each.model, {})
@@ -137,9 +143,27 @@ class PriceTable:
                     listed.pop(INPUT, None)
                     listed.pop(OUTPUT, None)
                 listed[each.dimension] = each.picos // 10**6
+                sources = self._sources.setdefault((each.provider, each.model), {})
+                sources[each.dimension] = each.source
 
     def has_provider(self, provider: str) -> bool:
         return provider in self._listed
+
+    def source(self, provider: str, model: str) -> str:
+        """Return the origin of a model's imported prices, or "" if one that the operator set applies."""
+        if not (model and self._has_list_currency):
+            return ""
+        if own := self._sources.get((provider, model)):
+            return min(own.values())
+        shared = self._sources.get((provider, ""), {})
+        return "" if any(name in shared for name in TOKEN_DIMENSIONS) else shared.get(LIST, "")
+
+    def with_costed(self, provider: str, model: str, prices: Mapping[str, int]) -> dict[str, int]:
+        """Extend a model's prices to the calls that carry their own cost."""
+        if self.source(provider, model):
+            return {**prices, **OWN_COST}
+        costed = {name: prices[plain] for name, plain in COSTED.items() if plain in prices}
+        return {**prices, **costed}
 
     def of_model(self, provider: str, model: str) -> Mapping[str, int]:
         """Return the price of one token or request in each priced dimension, in units of 10^-12."""

@@ -22,6 +22,7 @@ from raftalloc.core.model import (
     reservation_templates,
     throttle,
 )
+from raftalloc.core.model.billing import COST_NANOS, COSTED
 from raftalloc.core.model.commands import (
     NO_BACKFILL,
     UNCHANGED,
@@ -61,7 +62,7 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
         throttle.DropClaims, bindings.Rebind, bindings.ReplaceVictims,
         operations.ConfirmTime, operations.RecordBackup,
     ),
-    RULES_4: (commands.CloseSession,),
+    RULES_4: (commands.CloseSession, commands.AdjustSpending,),
 }  # fmt: skip
 
 RECOVERY_COMMANDS: Final = (recovery.PauseScheduling, recovery.ResumeScheduling)
@@ -103,6 +104,8 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         commands.TakeLead: ("step",),
     },
     RULES_4: {
+        throttle.DrawRate: ("billing.least", "billing.start", "billing.accrued"),
+        costs.SetPrices: ("token_prices.source",),
         Allocate: ("terms.providers", "terms.constrains_providers"),
         commands.MeasureNode: ("busy_devices",),
         commands.TakeLead: ("restart",),
@@ -121,6 +124,7 @@ def required_rules(command: Command) -> int:
         _COMMAND_VERSIONS[type(command)],
         RULES_2 if _has_rules_2_value(command) else RULES_1,
         RULES_3 if _has_billed_value(command) else RULES_1,
+        RULES_4 if _has_costed_bill(command) else RULES_1,
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
@@ -196,6 +200,18 @@ def _has_billed_value(command: Command) -> bool:
     return isinstance(command, costs.SetPrices) and any(
         each.dimension not in throttle.DIMENSIONS for each in command.token_prices
     )
+
+
+def _has_costed_bill(command: Command) -> bool:
+    if isinstance(command, throttle.DrawRate):
+        reading = command.billing
+        counts = reading.reported + reading.estimated + reading.keep + reading.need + reading.want
+        counts += reading.confirmed_reported + reading.confirmed_estimated
+    elif isinstance(command, throttle.AcquirePermit | throttle.SettlePermit):
+        counts = command.usage
+    else:
+        return False
+    return any(name in COSTED or name == COST_NANOS for name, _ in counts)
 
 
 def _caps_concurrency(command: Command) -> bool:

@@ -13,7 +13,13 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.billing import CACHE_DIMENSIONS, INPUT, TOKEN_DIMENSIONS, CallsBilled
+from raftalloc.core.model.billing import (
+    CACHE_DIMENSIONS,
+    COSTED,
+    INPUT,
+    TOKEN_DIMENSIONS,
+    CallsBilled,
+)
 from raftalloc.core.model.periods import COST, TOKENS, budget_unit
 from raftalloc.core.model.pricing import SCALED_PER_PICO, price_class
 from raftalloc.core.model.quantities import Vector
@@ -25,7 +31,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Payer, Tariff, Weights
 
 TARIFFS_MAX: Final = 16_384
-_TOKEN_WEIGHTS: Final = dict.fromkeys(TOKEN_DIMENSIONS, SECOND_MS)
+_TOKEN_WEIGHTS: Final = dict.fromkeys((*TOKEN_DIMENSIONS, *COSTED), SECOND_MS)
 
 
 # Allocations
@@ -162,8 +168,9 @@ def call_tariffs(state: State, meter: CallsBilled) -> list[Tariff]:
 def find_tariffs(state: State, payer: Payer) -> list[Tariff]:
     """A cost budget is always listed, with no weights if the model is free or has no price."""
     name, principal, model, agent_type, workflow_id, allocated = payer
+    prices = state.budgets.prices
     by_kind: dict[str, Weights] = {
-        COST: _cost_weights(state.budgets.prices.of_model(name, model)),
+        COST: prices.with_costed(name, model, _cost_weights(prices.of_model(name, model))),
         TOKENS: _TOKEN_WEIGHTS,
         f"{TOKENS}.{name}": _TOKEN_WEIGHTS,
     }

@@ -90,7 +90,12 @@ def read_meter(
         reported = ()
         estimated = add_costs(meter.estimated_total, cost_to_bill(renewed.charged))
         held = cost_to_bill(renewed.held)
-    if (reported, estimated, held) != (meter.reported_total, meter.estimated_total, meter.held):
+    accrued = reading.accrued if reading.start and held else ()
+    has_progressed = accrued != meter.accrued
+    if has_progressed:
+        meter = replace(meter, accrued=accrued)
+    known = (meter.reported_total, meter.estimated_total, meter.held)
+    if has_progressed or (reported, estimated, held) != known:
         yield advance_meter(meter, reported, estimated, held, state.now_ms, command.sequence)
 
 
@@ -141,11 +146,13 @@ class FundedCalls:
             self.want = max_costs(command.need, command.want)
             need_bill = command.billing.need
             want_bill = command.billing.want
+            least = command.billing.least
         else:  # A permit is for one call, so it has no extra.
             need = command.cost
             self.want = command.cost
             need_bill = command.usage
             want_bill = command.usage
+            least = ()
         self.rejection = None
         self.blocked = None
         if not (state.rules.billed_calls and self.want):
@@ -161,7 +168,7 @@ class FundedCalls:
         self._extra_calls = max(1, _calls(extra))
         self._payer = new_meter(route, principal=principal)
         funding = budgets.fund(
-            state, self._payer, self._need_bill, self._extra_bill, self._extra_calls
+            state, self._payer, self._need_bill, self._extra_bill, self._extra_calls, least
         )
         if isinstance(funding, Rejection):
             self.rejection = funding
@@ -183,6 +190,9 @@ class FundedCalls:
             granted = add_costs(self._need_bill, extra_bill)
         else:
             granted = cost_to_bill(record.granted)
+        accrued: Vector = ()
+        if start := command.billing.start:
+            accrued = add_costs(meter.accrued, _scale(start, _calls(record.granted), 1))
         payer = self._payer
         # Estimates that one payer was charged for must not be refunded to another.
         is_same_payer = _payer_of(meter) == _payer_of(payer)
@@ -200,6 +210,7 @@ class FundedCalls:
             estimated_total=meter.estimated_total,
             revocable=meter.revocable if is_same_payer else (),
             estimated_ms=meter.estimated_ms,
+            accrued=accrued,
         )
 
     def admit(self, command: AcquirePermit, principal: str) -> Iterator[CallsBilled]:

@@ -17,6 +17,9 @@ decides:
 - Further calls get at most a quarter of what then remains, so the last of a budget goes call by
   call.
 
+A call of unknown size has a cautious estimate, of which only its `least` part must fit. All of it is
+held, so few such calls run at once near the end of a budget.
+
 For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100.
 The first leaves 700. A quarter of that is 175, which pays for one more call. Those 175 tokens are
 also the *margin*: how far calls may exceed their estimates before the limiter must draw again.
@@ -26,12 +29,19 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from operator import itemgetter
 from typing import Final, NamedTuple
 
 from raftalloc.core import work
 from raftalloc.core.model import rejections
-from raftalloc.core.model.billing import BUDGET_HELD, INPUT, OUTPUT, TOKEN_DIMENSIONS, CallsBilled
+from raftalloc.core.model.billing import (
+    BUDGET_HELD,
+    COST_NANOS,
+    COSTED,
+    INPUT,
+    OUTPUT,
+    TOKEN_DIMENSIONS,
+    CallsBilled,
+)
 from raftalloc.core.model.blockers import BUDGET, Blocker
 from raftalloc.core.model.periods import COST, TOKENS
 from raftalloc.core.model.quantities import Vector
@@ -49,7 +59,7 @@ AHEAD_SHARE: Final = 4
 """Beyond its first call, a draw takes at most one part in this many of a budget's free balance."""
 HELD_POLL_MS: Final = 250
 """When a call that waits for other calls' budget holds should try again."""
-_token_weights: Final = itemgetter(*TOKEN_DIMENSIONS)
+_NANOS_PER_MARGIN_TOKEN: Final = 1_000
 
 
 class Funding(NamedTuple):
@@ -73,8 +83,29 @@ def is_budgeted(state: State, meter: CallsBilled) -> bool:
     )
 
 
+def has_cost_budget(state: State, meter: CallsBilled) -> bool:
+    """Return whether a cost budget can reject a holder's calls."""
+    return any(
+        COST in tariff.weights and tariff.quota not in state.quotas.soft
+        for tariff in spending.call_tariffs(state, meter)
+    )
+
+
+def list_balances(state: State, meter: CallsBilled) -> Iterator[tuple[str, int, Weights]]:
+    """Yield a key, the unheld balance and the weights of each budget that can reject a holder's calls."""
+    for quota, workflow, account, weights in _hard_accounts(state, meter):
+        held = spending.held_for_calls(state, quota, workflow, account.budget.kind)
+        left = undelegated_balance(state, quota, account, workflow) - held
+        yield f"{quota} {account.budget.key} {workflow}", left, weights
+
+
 def fund(
-    state: State, meter: CallsBilled, need: Vector, extra: Vector = (), calls: int = 0
+    state: State,
+    meter: CallsBilled,
+    need: Vector,
+    extra: Vector = (),
+    calls: int = 0,
+    least: Vector = (),
 ) -> Funding | Rejection:
     """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`.
 
@@ -98,7 +129,7 @@ def fund(
         if not weights:  # A cost budget, and a model that is free or has no price.
             continue
         # A call whose estimate weighs nothing still needs a positive balance.
-        needed = max(1, spending.weigh(weights, need)) if need else 0
+        needed = max(1, spending.weigh(weights, least or need)) if need else 0
         # Amounts delegated or committed to allocations are not available to calls.
         balance = undelegated_balance(state, quota, account, workflow)
         if need and needed > balance:
@@ -108,6 +139,8 @@ def fund(
         if need and unheld < 0:
             scope = QUOTA_PREFIX + state.quotas.names[quota]
             blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
+        if least:
+            unheld -= max(0, spending.weigh(weights, need) - needed)
         allowance = max(0, unheld) // AHEAD_SHARE  # The limit for further calls.
         extra_spending = max(1, spending.weigh(weights, extra))
         funded_calls = min(funded_calls, calls * allowance // extra_spending)
@@ -117,8 +150,8 @@ def fund(
 
 def _token_margin(weights: Weights, allowance: int) -> int:
     """Return the tokens that `allowance` buys at the highest price, or `COST_MAX` if tokens are free."""
-    # A budget of requests has no token weights. The others have one for every token dimension.
-    highest_weight: int = max(_token_weights(weights)) if INPUT in weights else 0
+    highest_weight = max(weights.get(dimension, 0) for dimension in TOKEN_DIMENSIONS)
+    highest_weight = max(highest_weight, weights.get(COST_NANOS, 0) * _NANOS_PER_MARGIN_TOKEN)
     return allowance // highest_weight if highest_weight else COST_MAX
 
 
@@ -162,6 +195,12 @@ def _check_priced(state: State, meter: CallsBilled, estimate: Vector) -> Rejecti
     """Reject a call that a cost budget would count as free for lack of a price."""
     table = state.budgets.prices
     counts = dict(estimate)
+    if not table.source(meter.name, meter.model):
+        counts = {COSTED.get(dimension, dimension): count for dimension, count in estimate}
+    elif any(dimension in COSTED for dimension in counts) and not any(
+        dimension in counts for dimension in TOKEN_DIMENSIONS
+    ):
+        return None
     prices = table.of_model(meter.name, meter.model)
     missing = [dimension for dimension in (INPUT, OUTPUT) if dimension not in prices]
     if not missing:

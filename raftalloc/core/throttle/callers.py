@@ -25,6 +25,7 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import Caller, describe_limit
 from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.quota.spending import find_tariffs
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider
@@ -84,12 +85,14 @@ def provider_name(state: State, caller: Caller, holder: str = "") -> str:
 
 
 def find_route(state: State, name: str, caller: Caller, principal: str) -> Route | Rejection:
-    """Resolve a caller of the provider `name`. At least one limit must apply to it."""
+    """Resolve a caller of the provider `name`. At least one limit or budget must apply to it."""
     provider = state.throttle.provider(name)
     if caller.allocation_id:
         return _allocation_route(state, provider, caller, principal)
     scopes = _agent_scopes(state, provider, principal, caller.agent_id, caller.agent_type)
     scopes += _shared_scopes(state, provider, caller.agent_type)
+    if not scopes and _has_only_budget(state, provider, caller, principal):
+        scopes = [throttle.PROVIDER_SCOPE]  # It has no buckets.
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     # The rate that is granted to allocations is kept from callers without one.
@@ -104,6 +107,16 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         workflow=caller.workflow_id,
         model=caller.model,
     )
+
+
+def _has_only_budget(state: State, provider: Provider, caller: Caller, principal: str) -> bool:
+    """Return whether a budget covers the caller. A provider with limits for others stays closed to it."""
+    if not (state.rules.budget_only_calls and state.budgets.by_row and provider.name):
+        return False
+    if any(limit.is_configured for limit in provider.limits.values()):
+        return False
+    payer = (provider.name, principal, caller.model, caller.agent_type, caller.workflow_id, False)
+    return bool(find_tariffs(state, payer))
 
 
 def recorded_route(provider: Provider, record: RateDrawn) -> Route:

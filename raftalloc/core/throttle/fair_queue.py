@@ -309,7 +309,7 @@ def _service_time(limits: Sequence[Limit], cost: Vector) -> int:
     for bucket in limits[-1].buckets:
         level = amounts.get(cost_dimension(bucket.dimension), 0) * bucket.scale
         times.append(-(-level * 1_000 // bucket.rate))  # Rounded up.
-    return min(max(times), throttle.DAY_MS * 1_000)
+    return min(max(times, default=0), throttle.DAY_MS * 1_000)
 
 
 def _fit(need: Vector, want: Vector, caps: Iterable[tuple[str, int]]) -> Vector:

@@ -11,19 +11,30 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
+from raftalloc.client.throttle.usage import UsageRange
 from raftalloc.integrations.llm.counting import Charge, Counting
+from raftalloc.integrations.llm.dialects import usage_in_headers
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
 from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remaining
+from raftalloc.integrations.llm.pricing import Counts, Details, bill
 from raftalloc.integrations.llm.reader import ResponseReader
+from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from raftalloc import Permit
+    from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.integrations.llm.forecast import Forecast, Unknowns
     from raftalloc.integrations.llm.prompt_cache import Prediction
 
 SWEEP_SECONDS: Final = 1.0
 IDLE_SWEEPS_MAX: Final = 5
+TOKENS_PER_SECOND: Final = 100
+"""The assumed speed of a model whose output cannot be seen."""
+REPORT_LAG_SECONDS: Final = 2.5
+"""The mean age of the progress that the cluster knows."""
+_clock: Final = SystemClock()
 
 
 class NetworkErrors(NamedTuple):
@@ -40,19 +51,56 @@ class NetworkErrors(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The expected cost of a request."""
+    """The expected cost of a request.
+
+    Attributes:
+        tier: The service tier that it asks for, if that has its own prices.
+        limit: The name and value of its output limit, if it has one.
+        hides_cost: Whether its response will not tell what it cost.
+    """
 
     model: str
     estimate: Tokens
     counting: Counting
     cache: Prediction
     is_stream: bool
+    unknowns: Unknowns
+    tier: tuple[str, str] | None
+    limit: tuple[str, int]
+    hides_cost: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Quote:
+    """A plan for one caller, with the evidence of its earlier calls and the cluster's pricing."""
+
+    plan: Plan
+    caller: str
+    forecast: Forecast
+    pricing: Callable[[], CallPricing | None]
+
+    def price(self, tokens: Tokens) -> TokenUsage:
+        if not any(tokens):
+            return TokenUsage()
+        details = Details(tier=self.plan.tier)
+        return bill(Counts(*tokens), details, self.plan.model, self.pricing(), is_exact=False)
+
+    def generated(self, seconds: float) -> Tokens:
+        """Estimate the usage of a call that has run for some time and shown no output."""
+        typical, cautious = self.forecast
+        return Tokens(typical.input, min(cautious.output, int(seconds * TOKENS_PER_SECOND)))
 
     def acquire_arguments(self) -> dict[str, Any]:
         """Return the arguments of `RateLimiter.acquire`, except the timeout."""
-        charge = self.counting.on_admission(self.estimate, self.cache.cached_share)
-        usage = TokenUsage(input=self.estimate.input, output=self.estimate.output)
-        return {**charge._asdict(), "model": self.model, "usage": usage, "prepaid": True}
+        plan = self.plan
+        charge = plan.counting.on_admission(plan.estimate, plan.cache.cached_share)
+        typical, cautious = self.forecast
+        first = self.generated(REPORT_LAG_SECONDS)
+        least = self.price(typical)
+        held = least if cautious == typical else self.price(cautious)
+        start = least if first == typical else self.price(first)
+        usage = UsageRange(held, least, start)
+        return {**charge._asdict(), "model": plan.model, "usage": usage, "prepaid": True}
 
 
 class Exchange(ABC):
@@ -88,7 +136,12 @@ class Exchange(ABC):
         """Start the response. `headers` must ignore case."""
         self._status = status
         self._headers = headers
-        self._reader = ResponseReader(headers.get("content-type", "") if status < 300 else "")
+        if status < 300:
+            self._reader = ResponseReader(
+                headers.get("content-type", ""), usage_in_headers(headers)
+            )
+        else:
+            self._reader = ResponseReader()
 
     def on_chunk(self, chunk: bytes) -> None:
         """Inspect the next part of the decompressed body. An empty chunk marks its end."""
@@ -112,12 +165,15 @@ class Call(Exchange):
     def __init__(
         self,
         permit: Permit,
-        plan: Plan,
+        quote: Quote,
         errors: NetworkErrors,
         on_settled: Callable[[Call, ResponseReader], None],
     ) -> None:
         super().__init__()
-        self.plan = plan
+        self.quote = quote
+        self.plan = plan = quote.plan
+        self._started_at = _clock.monotonic()
+        self._ended_at: float | None = None
         self._permit = permit
         self._errors = errors
         self._on_settled = on_settled
@@ -132,12 +188,25 @@ class Call(Exchange):
         if status < 300 and (remaining := parse_remaining(headers)):
             self._permit.report_remaining(**remaining)
 
-    def on_sweep(self) -> None:
-        """Settle if the application has stopped reading. A slow provider does not count."""
-        if self._status and not self._is_waiting:
+    def on_sweep(self, *, may_abandon: bool = True) -> None:
+        """Report progress. Settle if the application has stopped reading, but not for a slow provider."""
+        if any(self.plan.estimate):
+            self._permit.report_progress(self._progress())
+        if may_abandon and self._status and not self._is_waiting:
             self._idle_sweeps += 1
             if self._idle_sweeps > IDLE_SWEEPS_MAX:
                 self._report(None)
+
+    def _progress(self) -> TokenUsage:
+        """Estimate the usage as of a crash, which comes some time after the last report."""
+        reader = self._reader
+        ahead = self.quote.generated(_clock.monotonic() - self._started_at + REPORT_LAG_SECONDS)
+        seen = reader.usage(ahead)
+        if reader.shows_output:
+            ahead = Tokens(
+                ahead.input, seen.output + self.quote.generated(REPORT_LAG_SECONDS).output
+            )
+        return self.quote.price(ahead)
 
     def amend(self, reader: ResponseReader) -> None:
         """Replace the estimate of a settled call with a later reading."""
@@ -151,8 +220,9 @@ class Call(Exchange):
             if self.feedback:
                 self.amend(reader)
                 return
+            self._ended_at = _clock.monotonic()
             if self._status >= 300 or reader.complete or reader.error:
-                self.feedback = classify(self._status, reader.error, self._headers)
+                self.feedback = classify(self._status, reader.error, self._headers, self.plan.model)
             elif isinstance(error, self._errors.failures):
                 self.feedback = Feedback(CallOutcome.FAILURE, type(error).__name__)
             else:
@@ -173,7 +243,12 @@ class Call(Exchange):
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
             return {**Charge()._asdict(), "usage": TokenUsage()}
-        usage = counted = reader.usage(estimate)
+        expected = self.quote.forecast.typical
+        if not (reader.complete or reader.is_background):  # It was interrupted.
+            expected = self.quote.generated(
+                (self._ended_at or _clock.monotonic()) - self._started_at
+            )
+        usage = counted = reader.usage(expected, self.plan.model, self.quote.pricing())
         if usage.estimated:
             # A guess must not drain a shared bucket of tokens that the provider does not count.
             reserved = counting.on_admission(estimate, self.plan.cache.cached_share)
@@ -196,32 +271,41 @@ class Retrieval(Exchange):
 
 
 class Sweeper:
-    """Settles abandoned responses, on a thread that runs only while there are calls to watch.
+    """Reports the progress of calls, on a thread that runs only while there are some to watch.
 
-    `break` does not close an SDK stream that is still referenced, so the limiter would otherwise
-    renew its hold forever.
+    With `may_abandon`, it also settles abandoned responses. `break` does not close an SDK stream that is
+    still referenced, so the limiter would otherwise renew its hold forever.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_abandon: bool) -> None:
+        self._may_abandon = may_abandon
         self._lock = threading.Lock()
-        self._calls: list[Call] = []
+        self._calls: dict[Call, None] = {}
+        self._is_running = False
         self._pid = os.getpid()
 
     def watch(self, call: Call) -> None:
         if self._pid != os.getpid():  # A fork copies the calls, but not the thread.
-            self._lock, self._calls, self._pid = threading.Lock(), [], os.getpid()
+            self._lock = threading.Lock()
+            self._calls = {}
+            self._is_running = False
+            self._pid = os.getpid()
         with self._lock:
-            if not self._calls:
+            if not self._is_running:
+                self._is_running = True
                 threading.Thread(target=self._run, name="raftalloc-llm", daemon=True).start()
-            self._calls.append(call)
+            self._calls[call] = None
+
+    def forget(self, call: Call) -> None:
+        self._calls.pop(call, None)  # No lock, because the garbage collector can call this.
 
     def _run(self) -> None:
         while True:
             time.sleep(SWEEP_SECONDS)
             with self._lock:
-                calls = [call for call in self._calls if not call.feedback]
-                self._calls = calls.copy()
+                calls = list(self._calls.copy())
+                self._is_running = bool(calls)
             if not calls:
                 return
             for call in calls:
-                call.on_sweep()
+                call.on_sweep(may_abandon=self._may_abandon)

@@ -9,11 +9,26 @@ from raftalloc.integrations.llm.payload import JsonObject, as_text
 
 MODEL_LENGTH_MAX: Final = 128
 
-_TOKEN_COUNTING: Final = re.compile(r"/(count[_-]tokens(:\w+)?|input_tokens|tokenize)$")
+_TOKEN_COUNTING: Final = re.compile(
+    r"/(count[_-]tokens(:\w+)?|input_tokens|tokenize)$|:countTokens$"
+)
 _STORED_RESPONSE: Final = re.compile(
     r"/(?:responses|chat/completions)/(?!compact$|input_tokens$)([^/]+)(?:/cancel)?$"
 )
 _GENERATION_PATHS: Final = ("/completions", "/responses", "/messages", "/responses/compact")
+_OTHER_MODEL_PATHS: Final = re.compile(
+    r"/(embeddings|audio/(transcriptions|translations)|images/edits)$"
+    r"|/model/.+/(invoke|converse)[\w-]*$|:(embedContent|batchEmbedContents)$"
+)
+_EMBEDDING: Final = re.compile(r"/embed(dings)?$|:(embedContent|batchEmbedContents)$")
+# Managing stored data runs no model.
+_STORAGE: Final = re.compile(
+    r"/(files|uploads|moderations|vector_stores|conversations|assistants|fileSearchStores)\b"
+    r"|/threads(/[^/]+(/messages)?)?$"
+)
+_NO_USAGE: Final = re.compile(
+    r"/(batches|videos|runs|audio/translations|realtime/.+)$|:(batchGenerateContent|predictLongRunning)$"
+)
 # These look like generations, but are free.
 _FREE: Final = re.compile(r"/(moderations|threads/[^/]+/messages)$")
 _PROMPT_FIELDS: Final = ("messages", "input", "prompt", "contents")
@@ -39,10 +54,29 @@ def runs_model(path: str, body: JsonObject) -> bool:
     """Check for a generation or an embedding. Hosts differ in their paths, so the body decides."""
     if counts_tokens(path) or _FREE.search(path):
         return False
-    if path.endswith((*_GENERATION_PATHS, "/embeddings")):
+    if path.endswith(_GENERATION_PATHS) or _OTHER_MODEL_PATHS.search(path):
         return True
     has_prompt = any(field in body for field in _PROMPT_FIELDS)
     return has_prompt and ("max_tokens" in body or bool(model_name(path, body)))
+
+
+def embeds(path: str) -> bool:
+    return bool(_EMBEDDING.search(path))
+
+
+def hides_cost(path: str, body: JsonObject) -> bool:
+    """Check for a call that may cost money, and whose response would not report its usage."""
+    if path.endswith(_GENERATION_PATHS):
+        return False
+    if path.endswith("/audio/transcriptions"):
+        return body.get("response_format") in ("text", "srt", "vtt") or not model_name(path, body)
+    if path.endswith("/audio/speech"):
+        return body.get("stream_format") != "sse"
+    if "/images/" in path:
+        return "gpt-image" not in model_name(path, body)
+    if _NO_USAGE.search(path):
+        return True
+    return not (runs_model(path, body) or counts_tokens(path) or _STORAGE.search(path))
 
 
 def is_anthropic(path: str, body: JsonObject) -> bool:

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import re
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from raftalloc.integrations.llm.endpoints import runs_model
-from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, first_count
+from raftalloc.integrations.llm.endpoints import embeds, runs_model
+from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, as_object, first_count
 
 BYTES_PER_TOKEN: Final = 4
 ATTACHMENT_TOKENS: Final = 1_600
 DEFAULT_OUTPUT_TOKENS: Final = 1_024
 OUTPUT_LIMITS: Final = ("max_completion_tokens", "max_output_tokens", "max_tokens")
 CHOICE_COUNTS: Final = ("n", "best_of")
+UPLOAD_BYTES: Final = "upload bytes"
+"""The key under which a parsed form has the size of its files."""
+AUDIO_BYTES_PER_TOKEN: Final = 500
 
+# Gemini and Bedrock keep their settings in an object.
+_NESTED_LIMITS: Final = (
+    ("generationConfig", "maxOutputTokens"),
+    ("generation_config", "max_output_tokens"),
+    ("inferenceConfig", "maxTokens"),
+)
 _TEXT_FIELDS: Final = (
     "arguments", "content", "input", "instructions", "output", "prompt", "suffix", "system", "text",
 )  # fmt: skip
@@ -54,19 +64,33 @@ def estimate_tokens(path: str, body: JsonObject) -> Tokens:
         for field, value in body.items()
         if field in _TEXT_FIELDS or (isinstance(value, list | dict) and field not in _SETTINGS)
     )
-    if path.endswith(("/embeddings", "/embed")):
+    if size := first_count(body, UPLOAD_BYTES):
+        prompt += -(-size // AUDIO_BYTES_PER_TOKEN) if "/audio/" in path else ATTACHMENT_TOKENS
+    if embeds(path):
         return Tokens(prompt, 0)
     return Tokens(prompt, output_limit(body, DEFAULT_OUTPUT_TOKENS))
 
 
 def output_limit(body: JsonObject, default: int = 0) -> int:
     """Return the most tokens that a request can generate, over all its choices."""
-    limit = _largest_count(body, OUTPUT_LIMITS) or default
+    limit = declared_limit(body)[1] or default
     limit *= _largest_count(body, CHOICE_COUNTS) or 1
     match body.get("prompt"):
         case [str() | list(), *_] as prompts:  # Each has its own completions.
             limit *= len(prompts)
     return min(limit, COUNT_MAX)
+
+
+def declared_limit(body: JsonObject) -> tuple[str, int]:
+    """Return the name and value of a request's output limit, or ("", 0)."""
+    limits: list[tuple[str, int | None]] = [
+        (field, first_count(body, field)) for field in OUTPUT_LIMITS if field in body
+    ]
+    for group, field in _NESTED_LIMITS:
+        if group in body:
+            limits.append((field, first_count(as_object(body[group]), field)))
+    declared = [(field, limit) for field, limit in limits if limit]
+    return max(declared, key=itemgetter(1), default=("", 0))
 
 
 def _largest_count(body: JsonObject, fields: tuple[str, ...]) -> int:

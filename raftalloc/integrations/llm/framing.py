@@ -45,6 +45,9 @@ class JsonBody:
         The braces balance only if the key is as deep as `opening`, so a `usage` key in a tool
         call's arguments is not mistaken for the provider's.
         """
+        _, key, rest = self._buffer.rpartition(b'"usageMetadata"')  # Gemini's is at the top.
+        if key and (document := parse_object(b"{" + key + rest.rstrip(b"] \r\n"))):
+            return document
         _, key, rest = self._buffer.rpartition(b'"usage"')
         return parse_object(opening + key + rest) if key else {}
 
@@ -68,7 +71,7 @@ class ServerSentEvents(JsonBody):
 
 
 class AwsEventStream:
-    """Bedrock's length-prefixed frames, each with one event in base64."""
+    """Bedrock's length-prefixed frames, each with one event. A model's own events are in base64."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -94,6 +97,8 @@ def _decode_frame(headers: bytearray, payload: JsonObject) -> JsonObject:
     if b":exception-type" in headers:
         status = 429 if b"throttling" in headers else 400 if b"validation" in headers else 500
         return {"error": {"code": status}}
+    if "bytes" not in payload:  # Converse
+        return payload
     try:
         return parse_object(binascii.a2b_base64(as_text(payload.get("bytes"))))
     except ValueError:

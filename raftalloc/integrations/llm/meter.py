@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from raftalloc.errors import InvalidRequest
+from raftalloc import CallOutcome, TokenUsage
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
-from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Retrieval, Sweeper
+from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Quote, Retrieval, Sweeper
 from raftalloc.integrations.llm.counting import choose_counting
-from raftalloc.integrations.llm.estimate import Tokens, estimate_tokens
-from raftalloc.integrations.llm.payload import JsonObject, parse_object
+from raftalloc.integrations.llm.estimate import Tokens, declared_limit, estimate_tokens
+from raftalloc.integrations.llm.forecast import Forecast, Forecaster, Unknowns
+from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object
+from raftalloc.integrations.llm.pricing import load_list_prices
 from raftalloc.integrations.llm.prompt_cache import Prediction, PromptCache
 from raftalloc.integrations.llm.recent import Recent
+from raftalloc.integrations.llm.refusals import explain_rejection, unmetered_call
+from raftalloc.integrations.llm.usage import find_tier
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
-    from raftalloc import Permit
+    from raftalloc import Permit, RateLimiter, SyncRateLimiter
+    from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.integrations.llm.reader import ResponseReader
 
 Estimator = Callable[[str, JsonObject], Tokens]
 
+_STORED_INPUT: Final = ("previous_response_id", "conversation", "cachedContent")
 _log = logging.getLogger(__name__)
 
 
 class Meter:
     """Plans requests and remembers the earlier ones that affect later costs.
 
-    If `plan` returns a plan, acquire a permit for it and pass the response to the exchange from
-    `start`. Otherwise pass it to the exchange from `follow`, if there is one. Without `sweeps`,
+    If `plan` returns a plan, pass the response to the exchange from `admit`.
+    Otherwise pass it to the exchange from `follow`, if there is one. Without `sweeps`,
     the owner must end every exchange, because abandoned ones are not settled.
     """
 
@@ -46,10 +54,12 @@ class Meter:
         self._count_max_tokens = count_max_tokens
         self._prompt_cache = PromptCache(SystemClock().monotonic)
         self._unfinished: Recent[Call] = Recent()
-        self._sweeper = Sweeper() if sweeps else None
+        self._sweeper = Sweeper(may_abandon=sweeps)
+        self._forecaster = Forecaster()
+        self._has_prices = False
 
-    def plan(self, method: str, path: str, content: bytes) -> Plan | None:
-        """Return the expected cost of a request, or None if it needs no permit."""
+    def plan(self, method: str, path: str, content: bytes | JsonObject) -> Plan | None:
+        """Return the expected cost of a request or a parsed form, or None if it needs no permit."""
         # A caller whose budget is spent must still be able to cancel its work.
         is_cancellation = path.endswith("/cancel")
         is_free = endpoints.counts_tokens(path) or endpoints.stored_response_id(path)
@@ -57,24 +67,80 @@ class Meter:
             return None
         if path.endswith("/batches"):
             _log.warning("the tokens of a batch job are missing from budgets and cost reports")
-        return self.plan_body(path, parse_object(content))
+        if not isinstance(content, dict):
+            return self.plan_body(path, parse_object(content))
+        # A caller's own estimator expects an empty body for an upload.
+        return self.plan_body(path, content if self._estimate is estimate_tokens else {})
 
     def plan_body(self, path: str, body: JsonObject) -> Plan:
         """Return the expected cost of a parsed request that needs a permit."""
         estimate = _check_estimate(self._estimate(path, body))
-        runs_model = any(estimate) or endpoints.runs_model(path, body)
+        is_own_estimate = self._estimate is not estimate_tokens
+        hides_cost = endpoints.hides_cost(path, body) and not (is_own_estimate and any(estimate))
+        runs_model = any(estimate) or hides_cost or endpoints.runs_model(path, body)
         model = endpoints.model_name(path, body) if runs_model else ""
+        if hides_cost:
+            estimate = Tokens(0, 0)
         counting = choose_counting(path, body, estimate, count_max_tokens=self._count_max_tokens)
         cache = Prediction()
         if not counting.counts_cache_reads:
             cache = self._prompt_cache.predict(model, body)
         is_stream = body.get("stream") is True and not body.get("background")
-        return Plan(model, estimate, counting, cache, is_stream)
+        limit = declared_limit(body)
+        unknowns = Unknowns()
+        if any(estimate) and not is_own_estimate:
+            unknowns = Unknowns(
+                output=bool(estimate.output) and not limit[1],
+                stored_input=any(map(body.get, _STORED_INPUT)),
+                previous_id=as_text(body.get("previous_response_id")),
+            )
+        tier = find_tier(body)
+        return Plan(model, estimate, counting, cache, is_stream, unknowns, tier, limit, hides_cost)
 
-    def start(self, plan: Plan, permit: Permit) -> Call:
-        call = Call(permit, plan, self._errors, self._on_settled)
-        if self._sweeper:
-            self._sweeper.watch(call)
+    async def admit(
+        self, plan: Plan, limiter: RateLimiter, timeout: float | None, caller: str = ""
+    ) -> Call:
+        """Wait for a permit. Raises `RaftallocError`."""
+        pricing = await limiter.pricing(plan.model)
+        if not self._has_prices and (known := pricing()) and known.list_provider:
+            await asyncio.to_thread(load_list_prices)
+            self._has_prices = True
+        quote = self.quote(plan, pricing, caller)
+        try:
+            permit = await limiter.acquire(**quote.acquire_arguments(), timeout=timeout)
+        except Rejected as error:
+            raise explain_rejection(error, quote, limiter.name) from None
+        return self._start(quote, permit, limiter.name)
+
+    def admit_blocking(self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None) -> Call:
+        """See `admit`."""
+        quote = self.quote(plan, limiter.pricing(plan.model))
+        try:
+            permit = limiter.acquire(**quote.acquire_arguments(), timeout=timeout)
+        except Rejected as error:
+            raise explain_rejection(error, quote, limiter.name) from None
+        return self._start(quote, permit, limiter.name)
+
+    def quote(
+        self, plan: Plan, pricing: Callable[[], CallPricing | None], caller: str = ""
+    ) -> Quote:
+        forecast = Forecast(plan.estimate, plan.estimate)
+        if any(plan.estimate) and self._estimate is estimate_tokens:
+            forecast = self._forecaster.forecast(caller, plan.model, plan.estimate, plan.unknowns)
+        return Quote(plan, caller, forecast, pricing)
+
+    def _start(self, quote: Quote, permit: Permit, limit: str) -> Call:
+        pricing = quote.pricing()  # The permit's draw has just brought it up to date.
+        if (
+            quote.plan.hides_cost
+            and pricing
+            and pricing.cost_budgeted
+            and not pricing.requests_priced
+        ):
+            permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
+            raise unmetered_call(limit, quote.plan.model)
+        call = Call(permit, quote, self._errors, self._on_settled)
+        self._sweeper.watch(call)
         return call
 
     def follow(self, path: str) -> Retrieval | None:
@@ -83,10 +149,22 @@ class Meter:
         return Retrieval(call) if call else None
 
     def _on_settled(self, call: Call, reader: ResponseReader) -> None:
+        self._sweeper.forget(call)
+        if reader.has_final_usage:
+            self._learn(call.quote, reader)
         if reader.reported.used_cache:
             self._prompt_cache.confirm(call.plan.cache)
         if reader.pending_id:
             self._unfinished.put(reader.pending_id, call)
+
+    def _learn(self, quote: Quote, reader: ResponseReader) -> None:
+        plan = quote.plan
+        counts, is_exact = reader.reported.resolve(plan.estimate, is_final=True)
+        if is_exact:
+            actual = Tokens(sum(counts) - counts.output, counts.output)
+            self._forecaster.record(quote.caller, plan.model, plan.estimate, plan.unknowns, actual)
+            if reader.response_id:
+                self._forecaster.record_response(quote.caller, reader.response_id, actual)
 
 
 def _check_estimate(estimate: object) -> Tokens:

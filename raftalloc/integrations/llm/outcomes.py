@@ -40,6 +40,7 @@ _TOO_LARGE: Final = re.compile(r"request[ _]too[ _]large", re.IGNORECASE)
 _DELAY_IN_MESSAGE: Final = re.compile(
     r"(?:try again|retry) (?:in|after) ((?:[\d.]{1,20} ?(?:ms|[hms])){1,3})", re.IGNORECASE
 )
+_WORD: Final = re.compile(r"\w+(?:[.:@-]\w+)*")
 _UNIT_SECONDS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 # Each header, with the most that rounding hides. Anthropic reports the nearest thousand tokens.
 _REMAINING_HEADERS: Final = (
@@ -68,7 +69,9 @@ class Feedback(NamedTuple):
     is_permanent: bool = False
 
 
-def classify(status: int, error: JsonObject, headers: Mapping[str, str]) -> Feedback:
+def classify(
+    status: int, error: JsonObject, headers: Mapping[str, str], model: str = ""
+) -> Feedback:
     """Classify a response by its status, its error object, which may be empty, and its headers."""
     if status < 300 and not error:
         return Feedback(CallOutcome.SUCCESS)
@@ -98,10 +101,27 @@ def classify(status: int, error: JsonObject, headers: Mapping[str, str]) -> Feed
     elif code or status == 402 or (status == 400 and message.startswith(_BILLING_MESSAGES)):
         return Feedback(CallOutcome.BILLING_ERROR, code or "billing_error", is_permanent=True)
     if status == 429:
-        return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay)
+        scope = ErrorScope.MODEL if _names_model(error, model) else ErrorScope.LIMIT
+        return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay, scope)
     if status == 408 or status >= 500:
         return Feedback(CallOutcome.FAILURE, f"HTTP {status}", delay, ErrorScope.MODEL)
     return Feedback(CallOutcome.UNKNOWN)
+
+
+def _names_model(error: JsonObject, model: str) -> bool:
+    """Check whether an error names a model, or its family or dated version."""
+    model = model.lower().rpartition("/")[2]
+    texts = [as_text(error.get("message"))]
+    for detail in map(as_object, as_list(error.get("details"))):  # Google's `QuotaFailure`
+        violations = map(as_object, as_list(detail.get("violations")))
+        texts += [
+            as_text(as_object(each.get("quotaDimensions")).get("model")) for each in violations
+        ]
+    words = _WORD.findall(" ".join(texts).lower()) if model else ()
+    return any(
+        f"{word}-".startswith(f"{model}-") or (model.startswith(f"{word}-") and not word.isalpha())
+        for word in words
+    )
 
 
 def _status_of_event(codes: tuple[object, ...]) -> int:

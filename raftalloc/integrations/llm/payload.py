@@ -12,12 +12,12 @@ JsonObject = dict[str, Any]
 
 
 def parse_object(data: bytes | bytearray) -> JsonObject:
-    """Parse a JSON object, which Gemini may wrap in a list. Return an empty one for other input."""
+    """Parse a JSON object, or the last in a list, as Gemini sends. Return an empty one for other input."""
     try:
         value = json.loads(data)
     except (ValueError, RecursionError):
         return {}
-    return as_object(value[0] if isinstance(value, list) and len(value) == 1 else value)
+    return as_object(value[-1] if isinstance(value, list) and value else value)
 
 
 def as_object(value: object) -> JsonObject:

@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
+from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.usage import ReportedUsage
 
 if TYPE_CHECKING:
     from raftalloc import TokenUsage
+    from raftalloc.api.v1.throttle_pb2 import CallPricing
 
 _FINAL_EVENTS: Final = (DONE, "message_stop", "response.completed", "response.incomplete")
+_USAGE_EVENTS: Final = ("transcript.text.done", "speech.audio.done", "image_generation.completed")
 _UNFINISHED: Final = ("queued", "in_progress")
 _CONTENT_FIELDS: Final = (
     "arguments", "content", "delta", "name", "partial_json", "reasoning", "reasoning_content",
@@ -27,22 +30,27 @@ class ResponseReader:
     Attributes:
         complete: Whether the response has ended normally.
         error: The response's error object, which may also follow HTTP 200.
+        is_background: Whether the provider goes on generating if the connection closes.
         pending_id: The ID of a response that was still running at the last report.
+        response_id: The ID of a finished response that a later request can continue.
         reported: The provider's own counts.
     """
 
-    def __init__(self, content_type: str = "") -> None:
+    def __init__(self, content_type: str = "", header_usage: JsonObject | None = None) -> None:
         self.complete = False
         self.error: JsonObject = {}
         self.pending_id = ""
+        self.response_id = ""
         self.reported = ReportedUsage()
         framing = stream_framing(content_type)
         self._is_stream = framing is not None
+        self._header_usage = header_usage
+        self._has_finished = False  # Gemini's stream has no final event.
         self._framing = framing or JsonBody()
         self._has_final_usage = False
         self._usage_is_current = False  # No content has followed the latest usage.
         self._is_known_stream = False
-        self._is_background = False
+        self.is_background = False
         self._has_events = False
         self._content_bytes = 0
         self._deltas = 0
@@ -57,10 +65,10 @@ class ResponseReader:
         return self._has_final_usage and bool(self.reported)
 
     @property
-    def _shows_output(self) -> bool:
+    def shows_output(self) -> bool:
         """Whether the generated content has passed through this reader."""
         is_readable = self._is_known_stream or not self._has_events
-        return self._is_stream and is_readable and not self._is_background
+        return self._is_stream and is_readable and not self.is_background
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next part of the decompressed body. An empty chunk marks its end."""
@@ -68,51 +76,68 @@ class ResponseReader:
             if self._is_stream:
                 self._read_event(document)
             else:
-                self._read_document(document)
+                if not self._read_document(document) and self._header_usage:
+                    self.reported.update({"usage": self._header_usage})
                 self.complete = True
                 self._has_final_usage = not self.pending_id
+        if not chunk and self._has_finished:
+            self.complete = True
 
-    def usage(self, estimate: Tokens) -> TokenUsage:
+    def usage(
+        self, estimate: Tokens, model: str = "", pricing: CallPricing | None = None
+    ) -> TokenUsage:
         """Return the reported usage, completed from the streamed content or else the estimate."""
-        if self._shows_output:
+        if self.shows_output:
             streamed = max(-(-self._content_bytes // BYTES_PER_TOKEN), self._deltas)
             estimate = Tokens(estimate.input, streamed)
-        return self.reported.resolve(estimate, is_final=self._has_final_usage)
+        counts, is_exact = self.reported.resolve(estimate, is_final=self._has_final_usage)
+        return bill(counts, self.reported.details, model, pricing, is_exact=is_exact)
 
     def _read_event(self, event: JsonObject) -> None:
         kind = as_text(event.get("type"))
-        choices = as_list(event.get("choices"))
+        choices = as_list(event.get("choices") or event.get("candidates"))
         response = as_object(event.get("response"))
         message = as_object(event.get("message"))
         self._has_events = True
-        is_preamble = kind == "ping" or "prompt_filter_results" in event
+        is_preamble = kind == "ping" or "prompt_filter_results" in event or "role" in event
         self._is_known_stream |= (
             bool(response or message or choices) or "delta" in event or is_preamble
         )
-        self._read_document(response or message or event)
+        has_usage = self._read_document(response or message or event)
+        has_own_usage = has_usage and not (response or message)
         if not kind.endswith("audio.delta"):
             self._measure([("choices", choices), ("delta", event.get("delta"))])
         if kind == "error":
             self.error = self.error or event
-        elif response.get("usage") and not self.pending_id:
+        elif (response.get("usage") and not self.pending_id) or (
+            has_own_usage and (kind in _USAGE_EVENTS or "metrics" in event)
+        ):
             self.complete = self._has_final_usage = True
-        elif event.get("usage"):
+        elif "candidates" in event or "usageMetadata" in event:
+            self._has_finished |= all(as_object(each).get("finishReason") for each in choices) and (
+                bool(choices) or has_own_usage
+            )
+            self._has_final_usage = self._has_finished and (has_own_usage or self._usage_is_current)
+        elif has_own_usage:
             self._has_final_usage = _ends_generation(event)
         if kind in _FINAL_EVENTS:
             self.complete = True
             self._has_final_usage |= self._usage_is_current
-        if event.get("usage"):
+        if has_own_usage:
             self._usage_is_current = True
 
-    def _read_document(self, document: JsonObject) -> None:
+    def _read_document(self, document: JsonObject) -> bool:
+        """Return whether the document had usage."""
         error = document if document.get("object") == "error" else document.get("error")
         if error and not self.error:
             self.error = as_object(error) or {"message": error}
         if "status" in document or document.get("usage"):
             is_running = document.get("status") in _UNFINISHED
             self.pending_id = as_text(document.get("id"))[:_ID_LENGTH_MAX] if is_running else ""
-        self._is_background |= document.get("background") is True
-        self.reported.update(document)
+        self.is_background |= document.get("background") is True
+        if document.get("object") == "response":
+            self.response_id = as_text(document.get("id"))[:_ID_LENGTH_MAX]
+        return self.reported.update(document)
 
     def _measure(self, pending: list[tuple[str, object]]) -> None:
         texts = set()  # Gateways repeat reasoning under several names.

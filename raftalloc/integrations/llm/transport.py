@@ -16,7 +16,7 @@ from raftalloc import RateLimiter, SyncRateLimiter
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm.body import AsyncMeteredBody, MeteredBody
 from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
-from raftalloc.integrations.llm.estimate import estimate_tokens
+from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter
 from raftalloc.integrations.llm.refusals import NO_RETRY, error_response
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     import httpx2
+
+    from raftalloc.integrations.llm.payload import JsonObject
 
 # The outer client builds requests, authenticates and follows redirects. The inner one only sends.
 _OUTER_SETTINGS: Final = (
@@ -146,9 +148,9 @@ class _MeteredTransport:
 
     def _plan(self, request: httpx2.Request) -> Plan | None:
         try:
-            content = request.content
+            content: bytes | JsonObject = request.content
         except self.http.RequestNotRead:  # a streamed upload, which must not be buffered
-            content = b""
+            content = _form_fields(request)
         return self.meter.plan(request.method, request.url.path, content)
 
     def _limiter(self, model: str, kind: type[Limiter]) -> Limiter:
@@ -187,8 +189,7 @@ class _Transport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
-                permit = limiter.acquire(**plan.acquire_arguments(), timeout=_wait(request))
-                exchange = self.meter.start(plan, permit)
+                exchange = self.meter.admit_blocking(plan, limiter, _wait(request))
         except RaftallocError as error:
             return self._refuse(error)
         if exchange is None:
@@ -213,8 +214,7 @@ class _AsyncTransport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
-                permit = await limiter.acquire(**plan.acquire_arguments(), timeout=_wait(request))
-                exchange = self.meter.start(plan, permit)
+                exchange = await self.meter.admit(plan, limiter, _wait(request))
         except RaftallocError as error:
             return self._refuse(error)
         if exchange is None:
@@ -229,6 +229,15 @@ class _AsyncTransport(_MeteredTransport):
 
     async def aclose(self) -> None:
         await self.client.aclose()
+
+
+def _form_fields(request: httpx2.Request) -> JsonObject:
+    """Return the text fields of a multipart upload and its size, without reading its files."""
+    fields = getattr(request.stream, "fields", ())
+    form: JsonObject = {each.name: each.value for each in fields if hasattr(each, "value")}
+    if (size := request.headers.get("content-length", "")).isdecimal():
+        form[UPLOAD_BYTES] = int(size)
+    return form
 
 
 def _wait(request: httpx2.Request) -> float | None:

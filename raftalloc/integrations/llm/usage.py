@@ -1,4 +1,4 @@
-"""Convert the `usage` objects of providers and gateways to disjoint counts.
+"""Convert the usage objects of providers and gateways to disjoint counts.
 
 The format is recognized by its fields, because a gateway's address does not identify it.
 """
@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc import TokenUsage
+from raftalloc.integrations.llm.dialects import find_usage, read_hosted_tools, read_units
+from raftalloc.integrations.llm.endpoints import MODEL_LENGTH_MAX
 from raftalloc.integrations.llm.estimate import Tokens
-from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, first_count
+from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text, first_count
+from raftalloc.integrations.llm.pricing import Counts, Details
 
 _FIELDS: Final = {
     "input": ("prompt_tokens", "input_tokens"),
@@ -22,57 +24,69 @@ _FIELDS: Final = {
 _NAMES: Final = {field: name for name, fields in _FIELDS.items() for field in fields}
 # Anthropic leaves these iterations out of the top-level counts.
 _EXTRA_ITERATIONS: Final = ("compaction", "advisor_message")
-# These are billed at prices other than those of the requested model's tokens.
-_OTHER_MODEL_ITERATIONS: Final = ("advisor_message", "fallback_message")
-_OTHER_TIERS: Final = ("flex", "priority", "fast")
-_SURCHARGES: Final = ("audio_tokens", "ttl_12h_tokens", "web_search_requests")
+_OTHER_TIERS: Final = ("batch", "fast", "flex", "priority", "scale", "ultrafast")
 
 
 class ReportedUsage:
-    """The usage that one response has reported so far.
-
-    Attributes:
-        has_other_prices: Whether the model's token prices do not give the exact bill.
-    """
+    """The usage that one response has reported so far."""
 
     def __init__(self) -> None:
-        self.has_other_prices = False
+        self.details = Details()
         self._counts: dict[str, int] = {}
         self._input_includes_cache = False
         self._is_malformed = False
 
     def __bool__(self) -> bool:
         # Some gateways fill in zeros when they have no counts.
-        return any(self._counts.values())
+        return any(self._counts.values()) or bool(self.details.units or self.details.parts)
 
     @property
     def used_cache(self) -> bool:
         return bool(self._counts.get("cache_read") or self._counts.get("cache_write"))
 
-    def update(self, document: JsonObject) -> None:
-        """Read the usage in a response or an event. Counts in a stream are cumulative."""
-        usage = as_object(document.get("usage"))
+    def update(self, document: JsonObject) -> bool:
+        """Read a response or an event, and return whether it had usage. A stream's counts are cumulative."""
+        details = self.details
+        if model := document.get("model") or document.get("modelVersion"):
+            details.model = as_text(model)[:MODEL_LENGTH_MAX]
+        usage = find_usage(document)
         if not usage:
-            return
+            return False
         self._input_includes_cache |= "prompt_tokens" in usage or "input_tokens_details" in usage
-        details = as_object(usage.get("prompt_tokens_details") or usage.get("input_tokens_details"))
-        counts = self._read(usage, details, as_object(details.get("cache_creation_token_details")))
-        for iteration in map(as_object, as_list(usage.get("iterations"))):
-            self.has_other_prices |= iteration.get("type") in _OTHER_MODEL_ITERATIONS
-            if iteration.get("type") in _EXTRA_ITERATIONS:
-                for name, count in self._read(iteration).items():
-                    counts[f"extra_{name}"] = counts.get(f"extra_{name}", 0) + count
+        prompt = as_object(usage.get("prompt_tokens_details") or usage.get("input_tokens_details"))
+        cache = as_object(prompt.get("cache_creation_token_details"))
+        counts = self._read(usage, prompt, cache)
+        parts = self._read_iterations(usage)
+        # Gemini's early counts are provisional, and Anthropic's include an iteration that is later listed apart.
+        may_fall = bool(parts) or "usageMetadata" in document
         for name, earlier in self._counts.items():
-            counts[name] = max(earlier, counts.get(name, 0))
-        # Replaced as a whole, because the sweeper thread may be reading it.
+            counts[name] = (
+                counts.get(name, earlier) if may_fall else max(earlier, counts.get(name, 0))
+            )
+        # Replaced as a whole, because the sweeper thread may be reading them.
         self._counts = counts
-        tiers = (document.get("service_tier"), usage.get("service_tier"), usage.get("speed"))
-        self.has_other_prices |= any(map(_OTHER_TIERS.__contains__, tiers))
-        for part in (*usage.values(), *details.values()):
-            self.has_other_prices |= isinstance(part, dict) and any(map(part.get, _SURCHARGES))
+        details.parts = parts or details.parts
+        details.units = details.units | read_units(usage) | read_hosted_tools(document, details)
+        details.usage = usage
+        details.tier = find_tier(usage) or find_tier(document) or details.tier
+        is_regional = usage.get("inference_geo") == "us"
+        details.has_unpriced_part |= is_regional or bool(cache.get("ttl_12h_tokens"))
+        return True
 
-    def resolve(self, fallback: Tokens, *, is_final: bool) -> TokenUsage:
-        """Return the usage. Missing, malformed and provisional counts make it an estimate."""
+    def _read_iterations(self, usage: JsonObject) -> list[tuple[str, Counts]]:
+        parts = []
+        for iteration in map(as_object, as_list(usage.get("iterations"))):
+            kind = iteration.get("type")
+            self.details.has_unpriced_part |= kind == "fallback_message"
+            if kind in _EXTRA_ITERATIONS:
+                counts = self._read(iteration)
+                model = "" if kind == "compaction" else as_text(iteration.get("model")) or kind
+                part = _split(counts.get("input", 0), counts.get("output", 0), counts)
+                parts.append((model[:MODEL_LENGTH_MAX], part))
+        return parts
+
+    def resolve(self, fallback: Tokens, *, is_final: bool) -> tuple[Counts, bool]:
+        """Return the counts, and whether they are exact: none is missing, malformed or provisional."""
         counts = self._counts if self else {}
         prompt = counts.get("input")
         output = counts.get("output")
@@ -90,6 +104,7 @@ class ReportedUsage:
             total = None
         elif self._input_includes_cache:
             if read + written > prompt:  # An impossible count earns no discount.
+                counts = {}
                 read = 0
                 written = 0
                 is_exact = False
@@ -100,16 +115,8 @@ class ReportedUsage:
             # Anthropic's first event reports one output token, whatever follows.
             output = max(output or 0, fallback.output)
             is_exact = False
-        written += counts.get("extra_cache_write", 0)
-        written_1h = counts.get("cache_write_1h", 0) + counts.get("extra_cache_write_1h", 0)
-        return TokenUsage(
-            input=prompt + counts.get("extra_input", 0),
-            output=output + counts.get("extra_output", 0),
-            cache_read=read + counts.get("extra_cache_read", 0),
-            cache_write=max(written - written_1h, 0),
-            cache_write_1h=min(written, written_1h),
-            estimated=not is_exact or self.has_other_prices,
-        )
+        parts = [_split(prompt, output, counts), *(part for _, part in self.details.parts)]
+        return Counts(*map(sum, zip(*parts, strict=True))), is_exact
 
     def _read(self, usage: JsonObject, *details: JsonObject) -> dict[str, int]:
         sources = (usage, as_object(usage.get("cache_creation")), *details)
@@ -123,3 +130,17 @@ class ReportedUsage:
                 elif count >= counts.get(name, 0):
                     counts[name] = count
         return counts
+
+
+def find_tier(source: JsonObject) -> tuple[str, str] | None:
+    """Return the service tier in a request, a response or its usage, unless it is the standard one."""
+    for key in ("speed", "service_tier"):
+        if source.get(key) in _OTHER_TIERS:
+            return key, source[key]
+    return None
+
+
+def _split(prompt: int, output: int, counts: dict[str, int]) -> Counts:
+    written = counts.get("cache_write", 0)
+    written_1h = min(written, counts.get("cache_write_1h", 0))
+    return Counts(prompt, output, counts.get("cache_read", 0), written - written_1h, written_1h)

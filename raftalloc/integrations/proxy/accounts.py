@@ -11,15 +11,21 @@ import copy
 import math
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
+from raftalloc.client.model.budgets import BudgetStatus
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
+from raftalloc.client.throttle.credit import OutagePolicy
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
 from raftalloc.core.model.access import ALLOCATE
+from raftalloc.core.model.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.errors import overloaded
 from raftalloc.integrations.proxy.headers import AGENT, PRIORITY, QUOTA, WORKFLOW
+from raftalloc.system import SystemClock
 from raftalloc.tracing.switch import leave_trace
 from raftalloc.values.keywords import parse_enum
+from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -27,6 +33,7 @@ if TYPE_CHECKING:
     from raftalloc import RateLimiter
     from raftalloc.api.v1.access_pb2 import WhoAmIResponse
     from raftalloc.client.client import Client
+    from raftalloc.integrations.llm.payload import JsonObject
     from raftalloc.integrations.proxy.calls import OpenCall
 
 ACCOUNTS_MAX: Final = 1_024
@@ -34,21 +41,29 @@ CHECK_SECONDS: Final = 2.0
 OUTAGE_SECONDS: Final = 60.0
 """How long a token stays accepted while the cluster is unreachable, for the fallback rates."""
 IDLE_SECONDS: Final = 300.0
+STALL_SECONDS: Final = 1.0
+"""How long the calls of a trusted token wait for its check."""
+_clock: Final = SystemClock()
 
 
 class Account:
     """The limiters and open calls of one token."""
 
-    def __init__(self, client: Client, timeout: float) -> None:
+    def __init__(self, client: Client, timeout: float, outage: OutagePolicy | None = None) -> None:
         self.principal = ""
         self.calls: set[OpenCall] = set()
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
         self._client = client
-        self._limiters = LimiterRegistry(client.throttle, outage_timeout=timeout)
+        self._limiters = LimiterRegistry(
+            client.throttle, outage_timeout=timeout, outage_policy=outage
+        )
+        self._outage = outage
+        self._expires_ms = 0
         self._ceilings: dict[str, int] = {}  # by quota, which is empty for an unscoped binding
         self._verified_at = -math.inf
         self._error: RaftallocError | None = None
+        self._checking_since = -math.inf
         self._check: asyncio.Task[None] | None = None
 
     @property
@@ -60,9 +75,53 @@ class Account:
         """Raise unless the token may make calls, as of a recent check."""
         self.used_at = now = self._now()
         if now - self._verified_at > 2 * CHECK_SECONDS and self._error is None:
-            await asyncio.shield(self._start_check())
-        if self._error is not None and now - self._verified_at > OUTAGE_SECONDS:
+            check = self._start_check()
+            if self._is_trusted(now):  # An outage must not stall the call for the whole timeout.
+                await asyncio.wait(
+                    [check], timeout=max(0, self._checking_since + STALL_SECONDS - now)
+                )
+            else:
+                await asyncio.shield(check)
+        if self._error is not None and not self._is_trusted(now):
             raise copy.copy(self._error)  # A stored traceback would keep the request alive.
+        if self._outage and 0 < self._expires_ms <= _clock.wall_ms():
+            raise Unauthenticated("the token has expired; ask an administrator for a new one")
+
+    def _is_trusted(self, now: float) -> bool:
+        """Check whether the last verification is recent enough to stand in for one that fails."""
+        # An idle token is not checked, so the outage may have begun long after its verification.
+        seconds = IDLE_SECONDS + self._outage.seconds if self._outage else OUTAGE_SECONDS
+        return now - self._verified_at <= seconds
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether it has calls, was used recently, or has bills that the cluster may yet take."""
+        if self.calls:
+            return True
+        is_recent = self.used_at > self._now() - IDLE_SECONDS
+        return self.is_verified and (is_recent or self._limiters.has_unreported_bills)
+
+    async def balance(self, headers: Mapping[str, str]) -> JsonObject:
+        """Describe the budgets of the caller's quota and workflow. Raises `RaftallocError`."""
+        quota = (
+            check_name(headers.get(QUOTA, ""), field=QUOTA, optional=True) or self._bound_quota()
+        )
+        if not quota:
+            raise InvalidRequest(
+                QUOTA, "is required, because the token has no scope", "name a quota"
+            )
+        await self._limiters.flush()
+        request = GetQuotaUsageRequest(agent_type=quota)
+        usage = (await self._client.quotas.get_quota_usage(request)).quota
+        workflow = headers.get(WORKFLOW) or NO_WORKFLOW
+        own = [each for each in usage.workflow_budgets if each.workflow == workflow]
+        expires_at = to_datetime(self._expires_ms)
+        return {
+            "principal": self.principal,
+            "quota": quota,
+            "token_expires_at": expires_at and expires_at.isoformat(),
+            "budgets": [_describe(BudgetStatus.of(each)) for each in (*usage.budgets, *own)],
+        }
 
     def refresh(self) -> None:
         """Check the token in the background, if it is in use or its last check failed."""
@@ -103,6 +162,7 @@ class Account:
 
     def _start_check(self) -> asyncio.Task[None]:
         if self._check is None or self._check.done():
+            self._checking_since = self._now()
             self._check = asyncio.create_task(self._run_check())
         return self._check
 
@@ -131,14 +191,29 @@ class Account:
             )
         self.principal = identity.principal
         self._ceilings = ceilings
+        self._expires_ms = identity.token_expires_ms
         self._verified_at = self._now()
         self._error = None
+
+
+def _describe(budget: BudgetStatus) -> JsonObject:
+    return {
+        "kind": budget.kind,
+        "budget": budget.budget,
+        "workflow": budget.workflow or None,
+        "amount": budget.amount,
+        "spent": budget.spent,
+        "held": budget.committed,
+        "left": budget.left,
+        "renews_at": budget.renews_at and budget.renews_at.isoformat(),
+    }
 
 
 class Accounts:
     """The accounts of the tokens that were used recently."""
 
-    def __init__(self, connect: Callable[[str], Client], timeout: float) -> None:
+    def __init__(self, connect: Callable[[str], Client], timeout: float, outage: float = 0) -> None:
+        self._outage = OutagePolicy(outage) if outage else None
         self._connect = connect
         self._timeout = timeout
         self._accounts: dict[str, Account] = {}
@@ -152,7 +227,9 @@ class Accounts:
         if account is None:
             if len(self._accounts) >= ACCOUNTS_MAX:
                 self._evict()
-            account = self._accounts[token] = Account(self._connect(token), self._timeout)
+            account = self._accounts[token] = Account(
+                self._connect(token), self._timeout, self._outage
+            )
         return account
 
     async def close(self) -> None:
@@ -173,9 +250,8 @@ class Accounts:
 
     def _sweep(self) -> None:
         self._timer = self._loop.call_later(CHECK_SECONDS, self._sweep)
-        idle_since = self._loop.time() - IDLE_SECONDS
         for token, account in list(self._accounts.items()):
-            if account.calls or (account.is_verified and account.used_at > idle_since):
+            if account.is_needed:
                 account.refresh()
             else:
                 self._remove(token)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
+from email.message import Message
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.llm import endpoints
-from raftalloc.integrations.llm.estimate import CHOICE_COUNTS, OUTPUT_LIMITS
+from raftalloc.integrations.llm.estimate import CHOICE_COUNTS, OUTPUT_LIMITS, UPLOAD_BYTES
 from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, as_object, parse_object
 from raftalloc.integrations.proxy.upstreams import Purpose, Route
 
@@ -17,7 +19,11 @@ if TYPE_CHECKING:
 
 VALUES_MAX: Final = 1_000_000
 """Bounds the time and memory to parse a body, which its size alone does not."""
+FORM_FIELDS_MAX: Final = 1_000
 
+_FORM_FIELDS: Final = ("model", "response_format")
+_FIELD_BYTES_MAX: Final = 1_024
+_FIELD_NAME: Final = re.compile(rb'; ?name="?(\w+)', re.IGNORECASE)
 _COUNTS: Final = (*OUTPUT_LIMITS, *CHOICE_COUNTS)
 _DETACHED: Final = ("background", "deferred")  # OpenAI and xAI
 _IMAGE_BACKGROUNDS: Final = ("auto", "opaque", "transparent")
@@ -37,20 +43,46 @@ class Body(NamedTuple):
     with_usage: bytes = b""
 
 
-def inspect(route: Route, method: str, content: bytes, meter: Meter) -> Body:
+def inspect(
+    route: Route, method: str, content: bytes, meter: Meter, content_type: str = ""
+) -> Body:
     """Plan a call. Raises `InvalidRequest` if its cost could not be measured."""
     if method != "POST" or route.purpose in (Purpose.FREE, Purpose.REQUEST):
         return Body(content)
-    is_upload = route.purpose is Purpose.ALLOWED and content.startswith(b"--")
-    if len(content) > VALUES_MAX and not is_upload and sum(map(content.count, b",[{")) > VALUES_MAX:
+    is_form = content_type.lower().startswith("multipart/form-data") or content.startswith(b"--")
+    if route.purpose is Purpose.ALLOWED and is_form:
+        form = _parse_form(content, content_type)
+        if deployed := endpoints.model_name(route.path, {}):
+            form["model"] = deployed
+        return Body(content, meter.plan(method, route.path, form))
+    if len(content) > VALUES_MAX and sum(map(content.count, b",[{")) > VALUES_MAX:
         problem = f"has over {VALUES_MAX:,} commas and opening brackets"
         raise InvalidRequest("body", problem, "split the request")
-    if route.purpose is Purpose.MODEL or endpoints.runs_model(route.path, parse_object(content)):
+    body = {} if route.purpose is Purpose.MODEL else parse_object(content)
+    if route.purpose is Purpose.MODEL or endpoints.runs_model(route.path, body):
         try:
             return _inspect_model_call(route.path, content, meter)
         except RecursionError:
             raise InvalidRequest("body", "is nested too deeply", "flatten it") from None
-    return Body(content, meter.plan(method, route.path, b""))
+    return Body(content, meter.plan(method, route.path, body))
+
+
+def _parse_form(content: bytes, content_type: str) -> JsonObject:
+    """Return the short text fields of a multipart body, and its size."""
+    header = Message()
+    header["content-type"] = content_type
+    boundary = b"\r\n--" + (header.get_boundary() or "").encode(errors="replace")
+    form: JsonObject = {}
+    if content.count(boundary) > FORM_FIELDS_MAX:
+        raise InvalidRequest("body", f"has over {FORM_FIELDS_MAX} fields", "split the request")
+    for part in (b"\r\n" + content).split(boundary):
+        head, _, value = part[:_FIELD_BYTES_MAX].partition(b"\r\n\r\n")
+        match = _FIELD_NAME.search(head)
+        if match and (name := match[1].decode()) in _FORM_FIELDS:
+            if name in form:
+                raise InvalidRequest(name, "is repeated", "send it once")
+            form[name] = value.decode(errors="replace")
+    return {**form, UPLOAD_BYTES: len(content)}
 
 
 def _inspect_model_call(path: str, content: bytes, meter: Meter) -> Body:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from raftalloc.integrations.llm.call import Exchange, Plan
     from raftalloc.integrations.proxy.accounts import Account, Accounts
 
+BALANCE_PATH: Final = "/-/balance"
+"""No upstream's name can start with a hyphen."""
 BODY_BYTES_MAX: Final = 32 << 20
 BODY_SECONDS: Final = 60.0
 BUFFERED_BYTES_MAX: Final = 256 << 20
@@ -59,9 +61,11 @@ class Gateway:
 
     async def forward(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Serve one call. Raises `RaftallocError`, also after the response has started."""
+        if request.raw_path == BALANCE_PATH and request.method == "GET":
+            return await self._show_balance(request, call)
         route = self._find_route(request.method, request.raw_path)
         call.upstream = route.upstream.name
-        credential = find_credential(request.headers, route.upstream)
+        credential = find_credential(request.headers, route.upstream.key_header)
         account = self._accounts.find(credential.token)
         account.calls.add(call)
         try:
@@ -78,6 +82,20 @@ class Gateway:
         finally:
             account.calls.remove(call)
 
+    async def _show_balance(self, request: web.BaseRequest, call: OpenCall) -> web.Response:
+        account = self._accounts.find(find_credential(request.headers).token)
+        account.calls.add(call)
+        try:
+            await account.verify()
+            self.calls.take(account.principal)
+            try:
+                balance = await account.balance(request.headers)
+            finally:
+                self.calls.release(account.principal)
+        finally:
+            account.calls.remove(call)
+        return web.json_response(balance, headers={"cache-control": "no-store"})
+
     async def _start(self, request: _Request) -> Relay:
         """Return once the response has started. The body is in memory only until then."""
         route = request.route
@@ -85,7 +103,8 @@ class Gateway:
         content = mask(await self._read_body(request.http, principal), request.token.encode())
         try:
             meter = self._meters[route.upstream.name]
-            body = bodies.inspect(route, request.http.method, content, meter)
+            content_type = request.http.headers.get("content-type", "")
+            body = bodies.inspect(route, request.http.method, content, meter, content_type)
             if not (body.plan and body.with_usage):
                 return await self._attempt(request, body.plan, content)
             model = f"{principal} {route.upstream.name} {body.plan.model}"
@@ -148,11 +167,15 @@ class Gateway:
         name = request.route.upstream.name
         account = request.account
         headers = request.http.headers
-        limiter = account.limiter(name, headers)
-        arguments = plan.acquire_arguments() if plan else {}
+        limiter = account.limiter(
+            request.route.upstream.limit_for(plan.model if plan else ""), headers
+        )
+        timeout = self._longest_wait(headers)
         self.waiting.take(account.principal)
         try:
-            permit = await limiter.acquire(**arguments, timeout=self._longest_wait(headers))
+            if plan:
+                return await self._meters[name].admit(plan, limiter, timeout, account.principal)
+            return CountedRequest(await limiter.acquire(timeout=timeout))
         except Rejected as error:
             if error.code != "UNPRICED_MODEL" or request.route.upstream.is_llm:
                 raise
@@ -163,7 +186,6 @@ class Gateway:
             ) from None
         finally:
             self.waiting.release(account.principal)
-        return self._meters[name].start(plan, permit) if plan else CountedRequest(permit)
 
     def _longest_wait(self, headers: Mapping[str, str]) -> float:
         if text := headers.get("x-stainless-read-timeout") or headers.get("x-stainless-timeout"):

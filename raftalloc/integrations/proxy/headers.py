@@ -20,7 +20,7 @@ PRIORITY: Final = "x-raftalloc-priority"
 QUOTA: Final = "x-raftalloc-quota"
 
 _OWN: Final = (AGENT, WORKFLOW, PRIORITY, QUOTA)
-_KEY_HEADERS: Final = ("authorization", "x-api-key", "api-key")
+_KEY_HEADERS: Final = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
 _CREDENTIAL: Final = re.compile(r"([A-Za-z-]{1,32} )? *([!-~]{32,256})\s*")
 _HOP_BY_HOP: Final = {
     "connection", "http2-settings", "keep-alive", "proxy-authenticate", "proxy-authorization",
@@ -50,9 +50,9 @@ class Credential(NamedTuple):
     token: str
 
 
-def find_credential(headers: Mapping[str, str], upstream: Upstream) -> Credential:
+def find_credential(headers: Mapping[str, str], key_header: str = "") -> Credential:
     """Return the token in a request's headers, which must ignore case. Raises `Unauthenticated`."""
-    for name in (*_KEY_HEADERS, upstream.key_header):
+    for name in (*_KEY_HEADERS, key_header):
         if match := _CREDENTIAL.fullmatch(headers.get(name, "")):
             return Credential(name, match[1] or "", match[2])
     raise Unauthenticated(

@@ -23,6 +23,7 @@ _EXAMPLES: Final = {
     "api_key_env": "openai=OPENAI_API_KEY",
     "api_key_header": "anthropic=x-api-key",
     "allow": "openai=/v1/moderations",
+    "model_limit": "openai=gpt-4o-mini*=openai-mini",
 }
 
 
@@ -33,6 +34,7 @@ def parse_upstreams(
     api_key_env: Sequence[str] = (),
     api_key_header: Sequence[str] = (),
     allow: Sequence[str] = (),
+    model_limit: Sequence[str] = (),
 ) -> list[Upstream]:
     """Build the upstreams from `NAME=VALUE` words and the environment. Raises `InvalidRequest`."""
     found: dict[str, Upstream] = {}
@@ -61,6 +63,12 @@ def parse_upstreams(
         if not pattern.startswith(("/", "*")):
             raise _invalid("allow", f"a path for {name} does not start with /")
         found[name] = replace(found[name], allowed=(*found[name].allowed, pattern.rstrip("/")))
+    for name, choice in _split("model_limit", model_limit, found):
+        pattern, _, limit = choice.rpartition("=")
+        if not (pattern and _NAME.fullmatch(limit) and found[name].is_llm):
+            raise _invalid("model_limit", "needs NAME=MODEL=LIMIT, where NAME is an LLM API")
+        model_limits = (*found[name].model_limits, (pattern, limit))
+        found[name] = replace(found[name], model_limits=model_limits)
     return list(found.values())
 
 

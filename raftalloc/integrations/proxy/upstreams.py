@@ -21,11 +21,15 @@ _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
 _BASE: Final = (
     r"(/(v\d\w*|api|beta|openai|anthropic|inference|compatible-mode))*(/deployments/[\w.-]+)?"
 )
+_GOOGLE_MODEL: Final = r"(/publishers/google)?/models/[\w.@-]+"
 _MODEL_CALL: Final = re.compile(
     rf"POST {_BASE}/((chat/)?completions|responses(/compact)?|messages|embeddings)"
+    rf"|POST {_BASE}{_GOOGLE_MODEL}:(generateContent|streamGenerateContent|embedContent|batchEmbedContents)"
+    r"|POST /model/[\w.:-]+/converse(-stream)?"
 )
 _FREE_CALL: Final = re.compile(
     rf"POST {_BASE}/(messages/count_tokens|responses/input_tokens|tokenize)"
+    rf"|POST {_BASE}{_GOOGLE_MODEL}:countTokens"
     rf"|GET {_BASE}/models(/[\w.:@/-]+)?"
 )
 # Servers differ in how they resolve these, so the path could name something else upstream.
@@ -52,6 +56,7 @@ class Upstream:
         key: The provider's API key, if it needs one.
         key_header: The lowercase header for the key. By default, that of the caller's token.
         allowed: Shell patterns for further paths of an LLM API.
+        model_limits: Shell patterns for models, each with the rate limit to use instead of `name`.
     """
 
     name: str
@@ -60,6 +65,13 @@ class Upstream:
     key: str = field(default="", repr=False)
     key_header: str = ""
     allowed: tuple[str, ...] = ()
+    model_limits: tuple[tuple[str, str], ...] = ()
+
+    def limit_for(self, model: str) -> str:
+        for pattern, limit in self.model_limits:
+            if model and fnmatchcase(model, pattern):
+                return limit
+        return self.name
 
 
 class Route(NamedTuple):

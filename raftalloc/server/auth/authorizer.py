@@ -32,8 +32,18 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
+SETTLING_MS: Final = 86_400_000
+"""How long an expired token can still report the bills of calls that it was granted."""
+_DRAW: Final = "/raftalloc.api.v1.Throttle/Draw"
 CACHE_MAX: Final = 16_384
 _LISTED_IN: Final = {access.TERMINATE: ", or add it to [roles] operator on every replica"}
+
+
+def invalid_token() -> Unauthenticated:
+    return Unauthenticated(
+        "the bearer token is unknown, expired or revoked; an administrator can issue a "
+        "new one with `raftalloc auth token create`"
+    )
 
 
 class Authorizer:
@@ -69,7 +79,7 @@ class Authorizer:
     def authorize(self, rpc: Rpc, call: Call) -> None:
         state = self._engine.state
         tables = state.access
-        is_token = self._authenticate(tables, call)
+        is_token = self._authenticate(tables, call, SETTLING_MS if rpc.path == _DRAW else 0)
         version = tables.version, state.quotas.version
         if version != self._version or len(self._cache) >= CACHE_MAX:
             self._version = version
@@ -144,7 +154,7 @@ class Authorizer:
             "issue a new one with `raftalloc certs issue --force` and reconnect"
         )
 
-    def _authenticate(self, tables: Access, call: Call) -> bool:
+    def _authenticate(self, tables: Access, call: Call, grace_ms: int) -> bool:
         """Check the credentials, and return whether a token identifies the caller."""
         self._check_expiry(call)
         if call.is_forwarded and call.certificates[0] in tables.revoked:
@@ -164,11 +174,10 @@ class Authorizer:
         is_bearer = scheme.lower() == "bearer"
         token = tables.tokens.get(validation.token_digest(secret.strip())) if is_bearer else None
         now_ms = max(self._engine.state.now_ms, self._cluster_clock.expiry_ms())
-        if token is None or token.expires_ms <= now_ms:
-            raise Unauthenticated(
-                "the bearer token is unknown, expired or revoked; an administrator can issue a "
-                "new one with `raftalloc auth token create`"
-            )
+        if token is None or token.expires_ms + grace_ms <= now_ms:
+            raise invalid_token()
+        call.token_expires_ms = token.expires_ms
+        call.is_token_expired = token.expires_ms <= now_ms
         call.principal = token.principal
         bind_request(request_id=call.request_id, principal=call.principal)
         return True

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2 as pb
-from raftalloc.core.model.billing import NO_READING, MeterReading
+from raftalloc.core.model.billing import COST_NANOS, NO_READING, CallsBilled, MeterReading
 from raftalloc.core.model.throttle import COST_MAX, REQUESTS, max_costs
 from raftalloc.core.throttle.billing import new_meter
-from raftalloc.core.throttle.budgets import is_budgeted
+from raftalloc.core.throttle.budgets import has_cost_budget, is_budgeted, list_balances
 from raftalloc.core.throttle.callers import recorded_route
 from raftalloc.server.validation import int_in_range
 
@@ -23,14 +23,16 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
 
 _TOTAL_MAX: Final = 1 << 62
-_HOLDS: Final = ("keep", "need", "want")
+_HELD_NANOS_MAX: Final = 1_000 * COST_MAX
+_HOLDS: Final = ("keep", "need", "want", "least", "start", "accrued")
 """The bills of a reading that set budget aside. The others are running totals, with a higher cap."""
 
 
 def parse_bill(field: str, bill: pb.Bill, maximum: int = COST_MAX) -> Vector:
     counts = sorted((dimension.name, count) for dimension, count in bill.ListFields())
     for name, count in counts:
-        int_in_range(f"{field}.{name}", count, 0, maximum)
+        largest = max(maximum, _HELD_NANOS_MAX) if name == COST_NANOS else maximum
+        int_in_range(f"{field}.{name}", count, 0, largest)
     return tuple(counts)
 
 
@@ -61,8 +63,27 @@ def grant_to_proto(state: State, record: RateDrawn) -> pb.BudgetGrant | None:
         return None
     # Without a stored meter, a temporary one identifies the quota and workflow that would pay.
     payer = meter or new_meter(recorded_route(state.throttle.provider(record.name), record))
-    grant = pb.BudgetGrant(budgeted=is_budgeted(state, payer))
+    grant = pb.BudgetGrant(budgeted=is_budgeted(state, payer), pricing=_pricing(state, payer))
     if meter and meter.granted and record.granted:
         grant.granted.CopyFrom(pb.Bill(**dict(meter.granted)))
         grant.margin = meter.margin
     return grant
+
+
+def _pricing(state: State, payer: CallsBilled) -> pb.CallPricing | None:
+    if not state.rules.costed_calls:
+        return None
+    prices = state.budgets.prices
+    provider, _, model = prices.source(payer.name, payer.model).partition(":")
+    return pb.CallPricing(
+        list_provider=provider,
+        list_model=model,
+        requests_priced=REQUESTS in prices.of_model(payer.name, payer.model),
+        cost_budgeted=has_cost_budget(state, payer),
+        balances=[
+            pb.BudgetBalance(
+                budget=key, left=max(0, min(left, _TOTAL_MAX)), weights=pb.Bill(**weights)
+            )
+            for key, left, weights in list_balances(state, payer)
+        ],
+    )

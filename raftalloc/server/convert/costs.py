@@ -14,6 +14,7 @@ from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core import work
 from raftalloc.core.model.billing import BILLED_DIMENSIONS, INPUT, OUTPUT
 from raftalloc.core.model.costs import (
+    LIST,
     PRICE_DATES_MAX,
     PRICES_MAX,
     TOKEN_PRICES_MAX,
@@ -105,13 +106,17 @@ def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
 
 def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
     provider = validation.required_name(f"{field}.provider", rate.provider)
-    dimension = validation.one_of(f"{field}.dimension", rate.dimension, BILLED_DIMENSIONS)
+    dimension = validation.one_of(f"{field}.dimension", rate.dimension, (*BILLED_DIMENSIONS, LIST))
     micros = validation.int_in_range(
         f"{field}.micros_per_million", rate.micros_per_million, 0, RATE_MAX
     )
     model = validation.optional_name(f"{field}.model", rate.model)
     effective_ms = validation.time_ms(f"{field}.effective_ms", rate.effective_ms)
-    return TokenPrice(provider, dimension, micros * PICOS_PER_MICRO, model, effective_ms)
+    source = validation.optional_name(f"{field}.source", rate.source)
+    if dimension == LIST and (model or micros or not source):
+        problem = f"is {LIST}, which needs a source, and takes no model or price"
+        raise InvalidRequest(f"{field}.dimension", problem, "use `raftalloc price import`")
+    return TokenPrice(provider, dimension, micros * PICOS_PER_MICRO, model, effective_ms, source)
 
 
 def _check_unique(field: str, keys: Sequence[tuple[int, tuple[str, ...]]]) -> None:
@@ -143,6 +148,7 @@ def prices_to_proto(stored: PricesSet) -> analytics_pb2.PriceList:
             micros_per_million=token_price.picos // PICOS_PER_MICRO,
             model=token_price.model,
             effective_ms=token_price.effective_ms,
+            source=token_price.source,
         )
     return prices
 

@@ -40,7 +40,7 @@ from raftalloc.core.model.adjustments import (
     Condition,
 )
 from raftalloc.core.model.calendars import DAY_MS
-from raftalloc.core.model.commands import WEIGHT_MAX, DelegateBudget
+from raftalloc.core.model.commands import WEIGHT_MAX, AdjustSpending, DelegateBudget
 from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import (
     AMOUNT_S_MAX,
@@ -223,6 +223,25 @@ def _parse_budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[B
             raise InvalidRequest(f"{field}[{index}]", problem, "set one budget per kind and period")
         by_key[budget.key] = budget
     return tuple(by_key.values())
+
+
+def parse_adjust_spending(request: quotas_pb2.AdjustSpendingRequest) -> AdjustSpending:
+    amount = validation.int_in_range(
+        "amount_unit_s", request.amount_unit_s, -AMOUNT_S_MAX, AMOUNT_S_MAX
+    )
+    if not amount:
+        raise InvalidRequest(
+            "amount_unit_s", "is 0", "give the amount to add, or a negative one to credit"
+        )
+    if request.workflow:  # That of another tenant has a suffix, so it can exceed a name's length.
+        validation.required_line("workflow", request.workflow, 1_024)
+    return AdjustSpending(
+        validation.required_name("quota", request.quota),
+        validation.required_name("kind", request.kind),
+        amount,
+        validation.required_line("reason", request.reason.strip()),
+        request.workflow,
+    )
 
 
 def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget:

@@ -166,6 +166,7 @@ _ROWS: Final = (
     WriteRpc(quotas_pb2.ApplyQuotasRequest, quotas.parse_apply_quotas, _apply_quotas_response),
     WriteRpc(quotas_pb2.DeleteQuotaRequest, _delete_quota),
     WriteRpc(quotas_pb2.DelegateBudgetRequest, quotas.parse_delegate_budget, _delegate_response),
+    WriteRpc(quotas_pb2.AdjustSpendingRequest, quotas.parse_adjust_spending),
     WriteRpc(quotas_pb2.ReturnBudgetRequest, _return_budget),
     WriteRpc(queue_pb2.SetQueueRequest, requests.parse_set_queue, _set_queue_response),
     WriteRpc(throttle_pb2.SetLimitRequest, throttle_requests.parse_set_limit, set_limit_response),

@@ -73,6 +73,7 @@ class AccessServicer:
         return pb.WhoAmIResponse(
             principal=call.principal,
             authenticated_by=method,
+            token_expires_ms=call.token_expires_ms,
             grants=[_grant_to_proto(call.principal, each) for each in call.authority.grants],
             limits=convert.limits_to_proto(limits) if limits else None,
             index=self._engine.index,

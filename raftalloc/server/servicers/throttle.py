@@ -19,6 +19,7 @@ from raftalloc.core.model.throttle import (
     AcquirePermit,
     Caller,
     Circuit,
+    DrawRate,
     Throttled,
 )
 from raftalloc.core.query.throttle import explain, limit_statuses
@@ -30,6 +31,7 @@ from raftalloc.core.throttle.draws import throttled_by
 from raftalloc.core.throttle.limits import unknown_limit
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
+from raftalloc.server.auth.authorizer import invalid_token
 from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import throttle_requests as requests
 from raftalloc.server.convert import throttle_responses as responses
@@ -158,6 +160,8 @@ class ThrottleServicer(ThrottleReads):
         command = self._fit_rules(requests.parse_draw(request))
         command = replace(command, caller=self._match(command.caller, request.caller, call))
         state = self._engine.state
+        if call.is_token_expired:
+            command = self._last_report(command, call)
         if (command.need or command.want) and not request.HasField("running"):
             call.authority.check(state, command)
             self._reject_under_concurrency_limit(command.caller, call)
@@ -176,6 +180,20 @@ class ThrottleServicer(ThrottleReads):
         if record is None or record.sequence != command.sequence:
             raise rejection_to_error(Rejection(rejections.STALE_DRAW, "sequence", command.holder))
         return responses.draw_response(state, record, outcome.index)
+
+    def _last_report(self, command: DrawRate, call: Call) -> DrawRate:
+        """Reduce an expired token's draw to its usage. Raises `Unauthenticated` if it wants or keeps more."""
+        meter = self._engine.state.meters.find(command.caller.name, command.holder)
+        is_active = command.need or command.want or command.keep or command.billing.keep
+        if is_active or meter is None or meter.principal != call.principal:
+            raise invalid_token()
+        return DrawRate(
+            command.caller,
+            command.holder,
+            command.sequence,
+            command.used_total,
+            billing=command.billing,
+        )
 
     async def AwaitTurn(self, request: pb.AwaitTurnRequest, call: Call) -> pb.AwaitTurnResponse:
         sleeper, wait_ms = requests.parse_await_turn(request)

@@ -9,10 +9,11 @@ from typing import Any
 from raftalloc.api.v1 import analytics_pb2, ledger_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.model.price_tables import parse_price_table
-from raftalloc.client.model.prices import Price, to_price_list
+from raftalloc.client.model.prices import FROM, Price, to_price_list
 from raftalloc.config import Config
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.costs import LIST
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.costs import parse_set_prices
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
@@ -90,7 +91,10 @@ def _entries(prices: analytics_pb2.PriceList) -> Entries[Item]:
     for each in prices.token_rates:
         amount = Decimal(each.micros_per_million) / 10**6
         name = ".".join(f'"{key}"' if "." in key else key for key in _path(each))
-        entries[name] = Entry({"value": _to_number(amount)}, each)
+        value = _to_number(amount)
+        if each.source:
+            value = each.source if each.dimension == LIST else f"{value}{FROM}{each.source}"
+        entries[name] = Entry({"value": value}, each)
     return entries
 
 

@@ -11,7 +11,7 @@ from raftalloc.core.state.throttle import meters
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
 
-counts = st.lists(st.integers(0, 3) | st.integers(0, 1 << 60), min_size=7, max_size=7)
+counts = st.lists(st.integers(0, 3) | st.integers(0, 1 << 60), min_size=13, max_size=13)
 
 
 @given(counts, counts)
@@ -19,7 +19,7 @@ def test_packed_bills_behave_like_lists(a, b):
     pairs, x, y = list(zip(a, b, strict=True)), bills.pack(a), bills.pack(b)
     assert bills.fits(x, y) == all(i <= j for i, j in pairs)
     assert bills.unpack(bills.excess(x, y)) == [max(0, i - j) for i, j in pairs]
-    assert bills.count_tokens(x) == sum(a[1:])
+    assert bills.count_tokens(x) == sum(a[1:-1])
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,13 @@ import pytest
 
 from raftalloc.core.decide import idempotency, kinds, nodes, quotas, sessions
 from raftalloc.core.model import access, commands, pools, rejections, throttle
-from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
+from raftalloc.core.model.commands import (
+    AdjustSpending,
+    CommandEnvelope,
+    Constraint,
+    Origin,
+    ReturnBudget,
+)
 from raftalloc.core.model.costs import ReportUse
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.placement_spec import PlacementSpec
@@ -297,6 +303,11 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         [SET_LIMIT, throttle.AcquirePermit(caller(), "p1", cost(11))],
         1001,
         ("requests", "requests on llm"),
+    ),
+    "UNKNOWN_BUDGET": (
+        [set_quota("a"), AdjustSpending("a", "cost", -1, "why")],
+        1001,
+        ("kind", "a"),
     ),
     "UNPRICED_MODEL": (
         [SET_LIMIT, set_quota("default", budgets={"cost": "5/day"}), ACQUIRE],

@@ -232,6 +232,9 @@ COMMANDS: tuple[Command, ...] = (
     operations.ConfirmTime(),
     operations.RecordBackup(7),
     commands.CloseSession(10),
+    throttle.DrawRate(PAYER, "h", 2, billing=MeterReading(True, *COSTS[:5], *COSTS[:5])),
+    costs.SetPrices((), (costs.TokenPrice("llm", costs.LIST, 0, source="openai"),), "USD"),
+    commands.AdjustSpending("team", "cost", -5, "mistyped price", "w"),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -407,6 +410,8 @@ EVENTS: tuple[Event, ...] = (
     operations.BackupRecorded(7),
     events.SessionClosed(10, "local", evicted=True),
     events.Answered(10, 5, "", 1, 1, 7, 1, 12, acknowledged=4),
+    CallsBilled("llm", "h", "alice", held=COSTS[0], accrued=COSTS[1]),
+    events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
 )  # fmt: skip
 
 

@@ -162,3 +162,44 @@ def test_retired_meter_is_kept_for_a_week_not_counting_outages():
     harness.advance(MINUTE)
     assert not harness.state.meters.retired
     assert spent(harness.state, "org") == [7]
+
+
+def test_a_lost_holder_is_charged_its_progress_and_not_its_hold():
+    harness = ThrottleHarness(rate(1000))
+    harness.submit(set_quota("a", budgets={"tokens": "1000000/day"}))
+    running, fresh = Holder(harness, WHO), Holder(harness, WHO)
+    held = cost(1, output_tokens=64_000)
+    start = cost(1, output_tokens=250)
+    for holder in running, fresh:
+        holder.draw(need=cost(1), billing=MeterReading(True, need=held, want=held, start=start))
+    progress = cost(0, output_tokens=900)
+    running.draw(billing=MeterReading(True, keep=held, start=start, accrued=progress))
+    harness.restart()
+    harness.advance(MINUTE)
+    assert spent(harness.state, "a") == [900 + 250]
+    harness.assert_replays()
+
+
+def test_cautious_estimates_make_calls_wait_but_reject_none():
+    harness = ThrottleHarness(rate(1000))
+    harness.submit(set_quota("a", budgets={"tokens": "1000/day"}))
+    held = cost(1, output_tokens=5000)
+    reading = MeterReading(True, need=held, want=held, least=cost(1, output_tokens=100))
+    assert Holder(harness, WHO).draw(need=cost(1), billing=reading).granted
+    assert Holder(harness, WHO).draw(need=cost(1), billing=reading).reason == "BUDGET_HELD"
+
+
+def test_a_budget_admits_calls_to_a_provider_without_limits():
+    harness = ThrottleHarness()
+    assert code_of(harness.acquire(who=WHO)) == "UNKNOWN_RATE_LIMIT"
+    harness.submit(set_quota("a", budgets={"tokens": "1000/day"}))
+    holder = Holder(harness, WHO)
+    assert holder.draw(need=cost(1, tokens=100), want=cost(9, tokens=900), sleep=True).granted
+    assert harness.why(who=WHO) is None
+    holder.report(rate_limited=1, retry_after_ms=5000)
+    assert not harness.admits(who=WHO, wait=True, sleep=True)
+    harness.advance(MINUTE)
+    assert harness.admits(1, 10, who=WHO)
+    harness.advance(HOUR)
+    assert not harness.state.throttle.providers
+    harness.assert_replays()

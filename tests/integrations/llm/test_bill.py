@@ -156,15 +156,15 @@ def test_concurrent_underestimates_are_charged_in_full(team, provider):
         barrier.wait()
         return json_reply({"usage": {"input_tokens": 50_000, "output_tokens": 100}})
 
-    def continue_conversation(_=None):
-        client.responses.create(model="mock", input="go on", previous_response_id="resp")
+    def underestimate(_=None):
+        client.responses.create(model="mock", input="go on", max_output_tokens=100)
 
     provider.script = reply
     with ThreadPoolExecutor(20) as pool:
-        list(pool.map(continue_conversation, range(20)))
+        list(pool.map(underestimate, range(20)))
     eventually(lambda: spent(team), (1_002_000, 0))
     with pytest.raises(openai.BadRequestError, match="BUDGET_EXCEEDED"):
-        continue_conversation()
+        underestimate()
 
 
 def test_a_budget_holds_the_full_estimate_and_needs_a_price(team, provider):

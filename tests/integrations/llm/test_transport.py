@@ -12,6 +12,7 @@ import openai
 import pytest
 
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
+from raftalloc.client.throttle.usage import UsageRange
 from raftalloc.errors import NoLeader
 from raftalloc.integrations.llm import Tokens, call, estimate_tokens, rate_limited
 from raftalloc.integrations.llm.meter import Meter
@@ -40,6 +41,7 @@ def recording(kind):
     limiter = mock.Mock(spec=kind)
     acquire = mock.AsyncMock if kind is RateLimiter else mock.Mock
     limiter.acquire = acquire(return_value=mock.Mock())
+    limiter.pricing = acquire(return_value=lambda: None)
     return limiter
 
 
@@ -50,6 +52,12 @@ def settled(limiter, fields=("input", "output", "outcome")):
         tuple(each[field] if field in each else getattr(each["usage"], field) for field in fields)
         for each in calls
     ]
+
+
+@pytest.fixture(autouse=True)
+def _no_unseen_output(monkeypatch):
+    """Make the bill of an interrupted call independent of the machine's speed."""
+    monkeypatch.setattr(call, "TOKENS_PER_SECOND", 0)
 
 
 @pytest.fixture(params=[RateLimiter, SyncRateLimiter])
@@ -81,7 +89,7 @@ def test_a_call_reserves_its_estimate_and_settles_its_usage(sdk, drive, limiter)
         tokens=ESTIMATE.input + output,
         input_tokens=ESTIMATE.input,
         output_tokens=output,
-        usage=TokenUsage(input=ESTIMATE.input, output=200),
+        usage=UsageRange(*(TokenUsage(ESTIMATE.input, n, estimated=True) for n in (200, 200, 0))),
         model="mock",
         prepaid=True,
         timeout=42,
@@ -144,11 +152,11 @@ def test_a_long_malformed_error_reaches_the_sdk_intact(drive, limiter, provider)
     assert settled(limiter, ["outcome", "retry_after"]) == [(CallOutcome.RATE_LIMITED, None)]
 
 
-def test_corrupt_compression_costs_the_estimate(drive, limiter, provider):
+def test_corrupt_compression_costs_the_input(drive, limiter, provider):
     provider.script = lambda: Reply(200, [b"not gzip"], {"content-encoding": "gzip"})
     with pytest.raises(openai.APIConnectionError):
         drive(openai, max_retries=0)
-    assert settled(limiter) == [(*ESTIMATE, CallOutcome.UNKNOWN)]
+    assert settled(limiter) == [(ESTIMATE.input, 0, CallOutcome.UNKNOWN)]
 
 
 @each_sdk
@@ -164,7 +172,7 @@ def test_a_timeout_is_a_failure(drive, limiter, provider):
     provider.script = lambda: provider.resume.wait() and None
     with pytest.raises(openai.APITimeoutError):
         drive(openai, max_retries=0, timeout=httpx2.Timeout(60, read=0.01))
-    assert settled(limiter) == [(*ESTIMATE, CallOutcome.FAILURE)]
+    assert settled(limiter) == [(ESTIMATE.input, 0, CallOutcome.FAILURE)]
 
 
 def test_a_refused_connection_costs_no_tokens(drive, limiter):
@@ -216,8 +224,9 @@ def test_an_abandoned_stream_is_settled_and_stays_readable(
 
 
 def test_a_slow_provider_is_not_mistaken_for_an_abandoned_stream():
-    plan = Meter(call.NetworkErrors()).plan("POST", "/v1/messages", b"{}")
-    attempt = call.Call(mock.Mock(), plan, call.NetworkErrors(), mock.Mock())
+    meter = Meter(call.NetworkErrors())
+    quote = meter.quote(meter.plan("POST", "/v1/messages", b"{}"), lambda: None)
+    attempt = call.Call(mock.Mock(), quote, call.NetworkErrors(), mock.Mock())
     attempt.on_headers(200, {})
     with attempt.waiting():
         for _ in range(100):
@@ -226,7 +235,7 @@ def test_a_slow_provider_is_not_mistaken_for_an_abandoned_stream():
 
 
 @pytest.mark.parametrize("limiter", [RateLimiter], indirect=True)
-def test_cancelling_before_the_response_costs_the_estimate(drive, limiter, provider):
+def test_cancelling_before_the_response_costs_the_input(drive, limiter, provider):
     async def scenario(client):
         task = asyncio.create_task(generate(client))
         await until(lambda: provider.paths)
@@ -235,7 +244,7 @@ def test_cancelling_before_the_response_costs_the_estimate(drive, limiter, provi
 
     provider.script = lambda: provider.resume.wait() and None
     drive(openai, scenario)
-    assert settled(limiter) == [(*ESTIMATE, CallOutcome.UNKNOWN)]
+    assert settled(limiter) == [(ESTIMATE.input, 0, CallOutcome.UNKNOWN)]
 
 
 @each_sdk
@@ -303,7 +312,7 @@ def test_httpx_clients_work_like_httpx2_clients(limiter, provider):
 
     asyncio.run(scenario())
     assert settled(limiter) == [(3, 5, CallOutcome.SUCCESS)] * 2 + [
-        (*ESTIMATE, CallOutcome.FAILURE)
+        (ESTIMATE.input, 0, CallOutcome.FAILURE)
     ]
 
 

@@ -80,7 +80,9 @@ class Team:
         self.token = manager.issue_token(name)
         self.serve()
 
-    def serve(self, *, wait=WAIT_TIMEOUT_S, connections=100, certificate=None, **upstream):
+    def serve(
+        self, *, wait=WAIT_TIMEOUT_S, connections=100, certificate=None, outage=0, **upstream
+    ):
         """Start a proxy, to which later calls go."""
         upstream = {"url": URL(self._provider.url), "key": self._provider.key} | upstream
 
@@ -89,7 +91,7 @@ class Team:
             return Client(cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S, token=token)
 
         async def start():
-            accounts = Accounts(connect, WAIT_TIMEOUT_S)
+            accounts = Accounts(connect, WAIT_TIMEOUT_S, outage)
             self.gateway = Gateway([Upstream(self.name, **upstream)], accounts, wait)
             self.server = ProxyServer(self.gateway, connections)
             self.port = await self.server.start("127.0.0.1", 0, certificate)
@@ -125,14 +127,15 @@ class Team:
         )
         return self._stack.enter_context(client)
 
-    def send(self, path="/v1/chat/completions", body=PROMPT, method="POST", **headers):
+    def send(self, path="/v1/chat/completions", body=PROMPT, method="POST", prefix=None, **headers):
         """Send a request exactly as written, and return its connection."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_TIMEOUT_S)
         self._stack.callback(connection.close)
         headers = {"authorization": f"Bearer {self.token.secret}"} | headers
         headers = {name.replace("_", "-"): value for name, value in headers.items()}
         body = json.dumps(body).encode() if isinstance(body, dict) else body
-        connection.request(method, f"/{self.name}{path}", body, headers)
+        prefix = f"/{self.name}" if prefix is None else prefix
+        connection.request(method, prefix + path, body, headers)
         return connection
 
     def call(self, *arguments, **options):

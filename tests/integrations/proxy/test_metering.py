@@ -128,7 +128,8 @@ def test_an_abandoned_stream_is_cancelled_upstream_and_settled(leaves, team, pro
     team.expect_cost(0, estimated=6 * 3e-6 + 10 * 15e-6)
 
 
-def test_a_disconnect_before_the_response_costs_the_estimate(team, provider):
+def test_a_disconnect_costs_at_most_the_estimate(team, provider, monkeypatch):
+    monkeypatch.setattr("raftalloc.integrations.llm.call.TOKENS_PER_SECOND", 10**9)
     provider.script = lambda: provider.resume.wait() and None
     connection = team.send(body=PROMPT | {"n": 3})
     eventually(lambda: len(provider.paths), 1)
@@ -167,7 +168,7 @@ def test_calls_that_cannot_be_metered_are_not_sent(team, provider):
 @each_sdk
 def test_a_spent_budget_is_shown_and_not_retried(sdk, team, provider):
     team.set_quota(budgets={f"tokens.{team.name}": "100/30d"})
-    with pytest.raises(sdk.BadRequestError, match=r"BUDGET_EXCEEDED.*\d{4}-\d\d-\d\d") as caught:
+    with pytest.raises(sdk.BadRequestError, match=r"BUDGET_EXCEEDED.*max_tokens=200") as caught:
         create(team.client(sdk))
     assert caught.value.request.headers["x-stainless-retry-count"] == "0"
     assert provider.last_request is None

@@ -49,7 +49,7 @@ ALLOWED = {
     """,
     QUOTAS: """
         Quotas.SetQuota Quotas.ApplyQuotas Quotas.DeleteQuota Throttle.SetLimit Throttle.DeleteLimit
-        Throttle.ResumeProvider Analytics.SetPrices!
+        Quotas.AdjustSpending Throttle.ResumeProvider Analytics.SetPrices!
     """,
     "admin legacy": """
         Admin.TransferLeadership! Admin.Snapshot! Admin.RaiseRules! Admin.ResumeScheduling!

@@ -154,7 +154,7 @@ EXAMPLES = {
                 }],
                 "token_rates": [{
                     "provider": "api", "model": "m", "dimension": "tokens", "micros_per_million": 1,
-                    "effective_ms": 1,
+                    "effective_ms": 1, "source": "openai:gpt-4o",
                 }],
             }
         ),

@@ -152,14 +152,16 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _authenticate(self, body: bytes) -> Reply | None:
         self.server.last_request = self.path, self.headers, body
-        key = self.headers["x-api-key"] or self.headers.get("authorization", "")[len("Bearer ") :]
+        key = self.headers["x-api-key"] or self.headers["x-goog-api-key"]
+        key = key or self.headers.get("authorization", "")[len("Bearer ") :]
         if self.server.key in ("", key):
             return None
         return error_reply(401, type="authentication_error", message=f"Wrong key: {key[:12]}...")
 
     def _respond(self, body: bytes) -> Reply:
         try:
-            request = json.loads(body)
+            is_form = self.headers.get("content-type", "").startswith("multipart/")
+            request = {} if is_form else json.loads(body)
         except ValueError:
             return error_reply(400, type="invalid_request_error", message="The body is not JSON.")
         return self.server.respond(self.path, request)

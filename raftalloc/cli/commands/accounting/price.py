@@ -11,6 +11,7 @@ import typer
 
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.cli import output
+from raftalloc.cli.commands.accounting.price_import import ImportedPrices
 from raftalloc.cli.commands.accounting.usage import read_rates
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.extras import needs_extra
@@ -24,19 +25,19 @@ from raftalloc.client.model.prices import (
 )
 from raftalloc.client.model.usage import parse_rates
 from raftalloc.client.stubs.prices import edit_prices
+from raftalloc.client.throttle.downgrade import is_unknown_field
 from raftalloc.core.model.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.costs import TOKEN_PRICES_MAX
+from raftalloc.core.model.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.core.model.rejections import RULES_UNKNOWN
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.system import SystemClock
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote
 from raftalloc.values.times import to_epoch_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from raftalloc.client.client import Client
 
 Model = Annotated[str, typer.Option(metavar="NAME", help="The model that the API prices are for.")]
@@ -107,7 +108,7 @@ def set_prices(
             timezone or listed.timezone,
         )
     )
-    _show(connection, changed, _ALL_TIME if added and not effective_ms else "")
+    _show(connection, changed, _ALL_TIME if added and not effective_ms else "", only=added)
 
 
 @app.command("import")
@@ -117,37 +118,47 @@ def import_prices(
     limit: Annotated[str, typer.Argument(metavar="LIMIT", help="The rate limit, such as openai.")],
     models: Annotated[
         list[str] | None,
-        typer.Argument(metavar="MODEL...", help="Models as requests name them. Defaults to all."),
+        typer.Argument(
+            metavar="MODEL...",
+            help="Models as requests name them, or NAME=MODEL to borrow a model's prices. Defaults to all.",
+        ),
     ] = None,
     provider: Annotated[
         str, typer.Option(metavar="ID", help="The provider, if the limit has another name.")
     ] = "",
     effective: Effective = "",
 ) -> None:
-    """Set models' prices to the provider's list prices in USD, from genai-prices. Works offline."""
+    """Bill calls at the provider's list prices in USD, from genai-prices. Works offline.
+
+    A price that you set is kept, unless you name its model.
+    """
     with needs_extra("raftalloc price import", "llm", "genai_prices"):
         from raftalloc.integrations.llm import list_prices as source
     effective_ms = _parse_effective(effective)
+    lenders = dict(map(_parse_lender, models or ()))
     at_ms = effective_ms or SystemClock().wall_ms()
-    found = source.list_prices(provider or limit, models or (), at_ms)
-    given = build_price_list({}, {limit: found.by_model}, "", effective_ms).token_rates
+    found = source.list_prices(provider or limit, list(lenders.values()), at_ms)
+    by_model = {name: found.by_model[lender] for name, lender in lenders.items()} or found.by_model
+    flat = list(build_price_list({}, {limit: by_model}, "", effective_ms).token_rates)
+    imported = ImportedPrices(limit, found.provider, lenders, flat, effective_ms)
 
     async def update(client: Client) -> analytics_pb2.PriceList:
         currency = (await client.analytics.get_prices()).prices.currency or source.CURRENCY
-        if currency.upper() not in (source.CURRENCY, "$", "US$"):
+        if currency.upper() not in LIST_CURRENCIES:
             problem = f"is {quote(currency)}, but list prices are in {source.CURRENCY}"
             raise InvalidRequest("currency", problem, "convert them and use `raftalloc price set`")
-        return await edit_prices(
-            client.analytics, lambda stored: _add_changes(stored, given, effective_ms), currency
-        )
+        try:
+            return await edit_prices(client.analytics, imported.merge_into, currency)
+        except RaftallocError as error:
+            if not (is_unknown_field(error) or getattr(error, "code", "") == RULES_UNKNOWN):
+                raise
+        imported.has_sources = False
+        return await edit_prices(client.analytics, imported.merge_into, currency)
 
     def print_text() -> None:
-        output.print_line(f"Models priced from {source.SOURCE}: {len(found.by_model)}.")
-        if found.variable:
-            output.print_line(
-                "Only one rate was set for these, whose price also depends on the prompt's length "
-                f"or the time of day: {', '.join(found.variable)}."
-            )
+        output.print_line(f"Models priced from {source.SOURCE}: {len(by_model)}.")
+        for note in imported.notes():
+            output.print_line(note)
         if not effective_ms:
             output.print_line(_ALL_TIME)
 
@@ -182,7 +193,8 @@ def delete_prices(
             stored = kept
         return stored
 
-    _show(connection, connection.call(lambda client: edit_prices(client.analytics, remove, None)))
+    left = connection.call(lambda client: edit_prices(client.analytics, remove, None))
+    _show(connection, left, only=[])
 
 
 @app.command("list")
@@ -192,27 +204,10 @@ def list_prices(connection: Connection) -> None:
     _show(connection, connection.call(lambda client: client.analytics.get_prices()).prices)
 
 
-def _add_changes(
-    stored: list[Price], imported: Sequence[analytics_pb2.TokenRate], effective_ms: int
-) -> list[Price]:
-    """Merge imported prices. Dated ones that change nothing would only fill the list."""
-    in_force = {
-        price_key(each): each.micros_per_million
-        for each in sorted(stored, key=lambda each: each.effective_ms)
-        if isinstance(each, analytics_pb2.TokenRate) and each.effective_ms < effective_ms
-    }
-    replaced = {price_key(each) for each in stored if each.effective_ms == effective_ms}
-    changes = [
-        each
-        for each in imported
-        if price_key(each) in replaced or in_force.get(price_key(each)) != each.micros_per_million
-    ]
-    merged = merge_prices(stored, changes)
-    count = sum(isinstance(each, analytics_pb2.TokenRate) for each in merged)
-    if count > TOKEN_PRICES_MAX:
-        problem = f"the list would have {count} API prices, and holds {TOKEN_PRICES_MAX}"
-        raise InvalidRequest("MODEL", problem, "name only the models that you use")
-    return merged
+def _parse_lender(word: str) -> tuple[str, str]:
+    """Return a model's name, and that of the listed model whose prices it takes."""
+    name, sign, lender = word.partition("=")
+    return check_name(name, field="model"), check_name(lender, field="model") if sign else name
 
 
 def _parse_effective(text: str) -> int:
@@ -221,6 +216,8 @@ def _parse_effective(text: str) -> int:
 
 def _parse(name: str, amount: str, model: str) -> Price:
     provider, _, dimension = name.rpartition(":")
+    if provider and dimension == LIST and amount == "0" and not model:
+        return analytics_pb2.TokenRate(provider=provider, dimension=LIST)
     if provider and find_keyword(dimension, BILLED_DIMENSIONS):
         (rate,) = parse_token_rates({provider: {dimension: amount}})
         rate.model = check_name(model, field="model", optional=True)
@@ -238,7 +235,19 @@ def _parse(name: str, amount: str, model: str) -> Price:
         raise InvalidRequest(name, error.problem, remedy) from error
 
 
-def _show(connection: Connection, prices: analytics_pb2.PriceList, note: str = "") -> None:
+def _show(
+    connection: Connection,
+    prices: analytics_pb2.PriceList,
+    note: str = "",
+    only: list[Price] | None = None,
+) -> None:
+    """Print the list. With `only`, imported prices are left out unless they are of those models."""
+    changed = {price_key(each)[:2] for each in only or ()}
+    token_rates = [
+        each
+        for each in prices.token_rates
+        if only is None or not each.source or price_key(each)[:2] in changed
+    ]
     rows = [
         (
             ":".join(filter(None, (each.kind, each.node_class))),
@@ -246,29 +255,33 @@ def _show(connection: Connection, prices: analytics_pb2.PriceList, note: str = "
             f"{display_unit(each.kind)} x h",
             "",
             _format_date(each),
+            "",
         )
         for each in prices.rates
     ] + [
         (
             f"{each.provider}:{each.dimension}",
-            _format(each.micros_per_million, 6),
-            "million",
+            "" if each.dimension == LIST else _format(each.micros_per_million, 6),
+            "call" if each.dimension == LIST else "million",
             each.model,
             _format_date(each),
+            each.source,
         )
-        for each in prices.token_rates
+        for each in token_rates
     ]
 
     def print_text() -> None:
         if rows:
-            columns = ("NAME", f"{prices.currency or 'PRICE'}#", "PER", "MODEL", "FROM")
+            columns = ("NAME", f"{prices.currency or 'PRICE'}#", "PER", "MODEL", "FROM", "IMPORTED")
             shown = [any(cells) for cells in zip(*rows, strict=True)]
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
             output.console().print(output.table("", titles, cells))
             if note:
                 output.print_line(note)
-        else:
+        elif not prices.token_rates:
             output.print_line("No prices are set.", note=_EXAMPLE)
+        if hidden := len(prices.token_rates) - len(token_rates):
+            output.print_line(f"`raftalloc price list` also shows {hidden:,} imported prices.")
         if prices.timezone:
             output.print_line(f"Billing time zone: {prices.timezone}.")
 

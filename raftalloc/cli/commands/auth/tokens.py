@@ -7,12 +7,16 @@ from typing import Annotated
 
 import typer
 
+from raftalloc.api.v1 import access_pb2
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.cli import output
 from raftalloc.cli.arguments import parse_duration
 from raftalloc.cli.commands.auth.calls import Principal, change, fetch
+from raftalloc.cli.commands.quota.options import parse_budget_words
 from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
+from raftalloc.client.stubs import quotas
 
 app = typer.Typer(no_args_is_help=True, help="Issue, list and revoke bearer tokens.")
 
@@ -26,12 +30,23 @@ def create(
         str, typer.Option("--ttl", metavar="DURATION", help="Lifetime, at most 366 days.")
     ] = "24h",
     description: Annotated[str, typer.Option(help="The token's purpose.")] = "",
+    budget: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KIND=AMOUNT/PERIOD",
+            help="Make a team's key: set this budget on the quota PRINCIPAL, and bind the principal to it "
+            "as an agent. Repeatable.",
+        ),
+    ] = None,
 ) -> None:
     """Issue a token that has a principal's bindings, and print it once.
 
     Only the token goes to stdout: RAFTALLOC_TOKEN=$(raftalloc auth token create alice).
     """
     ttl_ms = parse_duration(ttl, field="ttl")
+    if budget:
+        budgets = parse_budget_words(budget, field="budget")
+        connection.call(lambda client: _set_up_team(client, principal, budgets))
     token = connection.call(lambda client: issue_token(client, principal, ttl_ms, description))
     if connection.as_json:
         output.show_json(asdict(token))
@@ -45,6 +60,17 @@ def create(
             note=f"run `raftalloc auth bind {principal} --role ROLE`",
             error=True,
         )
+
+
+async def _set_up_team(client: Client, name: str, budgets: dict[str, list[str]]) -> None:
+    settings = {"budgets": budgets}
+    if await quotas.is_configured(client.quotas, name):
+        await quotas.merge_quota(client.quotas, name, settings)
+    else:
+        node, _ = await quotas.prepare_update(client.quotas, name, settings)
+        await quotas.apply_node(client.quotas, node)
+    binding = access_pb2.Binding(principal=name, role="agent", quota=name)
+    await client.access.bind(access_pb2.BindRequest(binding=binding))
 
 
 @app.command("list")

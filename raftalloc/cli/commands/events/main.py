@@ -15,6 +15,7 @@ from raftalloc.cli.commands.events.history import history
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.core.model.event_enums import with_enum_names
+from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -280,6 +281,9 @@ def format_details(event: events_pb2.Event) -> str:
         parts.append(detail["kind"])
         parts += [f"of workflow {detail['workflow']}"] if detail.get("workflow") else []
         parts += [f"at {detail['thousandths'] / 10:g}%"] if "thousandths" in detail else []
+    if event.type == "SpendingAdjusted":
+        parts.append(f"{detail['kind']}={format_unit_seconds(detail['kind'], detail['amount'])}")
+        parts += [f"of workflow {detail['workflow']}"] if detail.get("workflow") else []
     if event.type == "PricesSet":
         parts.append(output.pluralize(len(detail["prices"]) + len(detail["token_prices"]), "price"))
     if event.type == "Preempting" and detail["preemptor"] > 0:

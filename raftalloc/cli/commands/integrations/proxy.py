@@ -71,6 +71,13 @@ def proxy(
             help="Also forward this path of an LLM API; * matches anything. Repeatable.",
         ),
     ] = None,
+    model_limit: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=MODEL=LIMIT",
+            help="Use another rate limit for these models; * matches anything. The first match wins.",
+        ),
+    ] = None,
     port: Annotated[
         int, typer.Option(min=0, max=65535, help="Port to listen on; 0 picks any.")
     ] = 8080,
@@ -99,6 +106,14 @@ def proxy(
             help="Time for running calls to end after Ctrl-C or SIGTERM.",
         ),
     ] = 25.0,
+    outage: Annotated[
+        float,
+        typer.Option(
+            metavar="DURATION",
+            parser=seconds_parser(0.0),
+            help="Time to go on serving known callers, within their last balance, while the cluster is unreachable.",
+        ),
+    ] = 0.0,
     http: ProbeAddress = None,
 ) -> None:
     """Apply rate limits and budgets to HTTP calls from any language.
@@ -112,6 +127,7 @@ def proxy(
         api_key_env=api_key_env or (),
         api_key_header=api_key_header or (),
         allow=allow or (),
+        model_limit=model_limit or (),
     )
     https = load_certificate(certificate, key)
     probes = parse_probe_address(http)
@@ -122,7 +138,7 @@ def proxy(
 
     async def serve() -> None:
         await connect("").close()  # Reports invalid endpoints before listening.
-        gateway = Gateway(configured, Accounts(connect, connection.timeout), wait)
+        gateway = Gateway(configured, Accounts(connect, connection.timeout, outage), wait)
         server = ProxyServer(gateway, raise_descriptor_limit() // 2)  # A call takes two sockets.
         metrics = ProxyMetrics([each.name for each in configured], server.sample)
         monitoring = HttpServer(metrics=metrics.render, health=str, ready=server.problem)

@@ -14,7 +14,12 @@ from raftalloc.cli.commands.quota.file import build_request, check_references, p
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.adjustments import effective_limit
-from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
+from raftalloc.client.model.budgets import (
+    build_spending_adjustment,
+    format_budgets,
+    new_token,
+    parse_unit_seconds,
+)
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import node_from_usage
@@ -59,14 +64,19 @@ def list_quotas(
         bool, typer.Option("--all", help="Include agent types with no explicit quota.")
     ] = False,
 ) -> None:
-    """List quotas and their usage."""
+    """List quotas, their usage and their spending."""
     show_list(connection, quotas_pb2.ListQuotasRequest(with_implicit=everything))
 
 
 def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
     """Fetch and print the quotas."""
     response = connection.call(lambda client: client.quotas.list_quotas(request))
-    connection.show(response, lambda: output.console().print(quota_table(response.quotas)))
+
+    def print_text() -> None:
+        output.console().print(quota_table(response.quotas))
+        tables.print_budgets(response.quotas)
+
+    connection.show(response, print_text)
 
 
 @app.command("show")
@@ -343,6 +353,32 @@ def return_budget(
     request = quotas_pb2.ReturnBudgetRequest(delegation_id=delegation)
     response = connection.call(lambda client: client.quotas.return_budget(request))
     connection.show(response, lambda: output.print_line("returned", note=f"index {response.index}"))
+
+
+@app.command("adjust")
+@cluster_command
+def adjust_spending(
+    connection: Connection,
+    agent_type: AgentType,
+    change: Annotated[
+        str,
+        typer.Argument(
+            metavar="KIND=AMOUNT",
+            help="The amount to add, or to credit if negative: cost=-32 or gpu=2h.",
+        ),
+    ],
+    reason: Annotated[str, typer.Option(help="The explanation for the audit trail.")],
+    workflow: Annotated[str, typer.Option(help="Adjust this workflow's budget instead.")] = "",
+) -> None:
+    """Correct what a quota has spent. Other quotas and the usage reports do not change."""
+    kind, sign, amount = change.partition("=")
+    if not sign:
+        raise InvalidRequest("KIND=AMOUNT", "has no amount", "for example, cost=-32")
+    request = build_spending_adjustment(agent_type, kind, amount, reason, workflow)
+    connection.call(lambda client: client.quotas.adjust_spending(request))
+    read = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
+    response = connection.call(lambda client: client.quotas.get_quota_usage(read))
+    connection.show(response, lambda: tables.print_budgets([response.quota]))
 
 
 @app.command("delete")

@@ -70,7 +70,7 @@ def _parse_option(spec: QuotaField, value: Any) -> object:
         case FieldType.AMOUNTS | FieldType.ADJUSTMENTS:
             return parse_pairs(value, field=spec.key)
         case FieldType.BUDGETS:
-            return _parse_budgets(value, field=spec.key)
+            return parse_budget_words(value, field=spec.key)
         case FieldType.COUNT:
             return _parse_count(value, field=spec.key)
         case _:
@@ -91,7 +91,7 @@ def collect_settings(
     return parsed
 
 
-def _parse_budgets(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
+def parse_budget_words(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
     """Group values such as `gpu=10h/day` by kind. `["none"]` gives an empty dict."""
     parsed: dict[str, list[str]] = {}
     for word in words if list(words) != [NONE] else ():

@@ -107,6 +107,25 @@ class BudgetRenewed:
 
 
 @dataclass(frozen=True, slots=True)
+class SpendingAdjusted:
+    """An operator corrected the spending on the budgets of one kind.
+
+    Attributes:
+        quota: Quota name.
+        kind: Budgeted resource kind, `cost` or a kind of tokens.
+        amount: Unit-seconds added. A credit is negative, and stops where a budget has no spending.
+        reason: The operator's explanation.
+        workflow: For a workflow budget, the workflow, or `(none)`.
+    """
+
+    quota: str
+    kind: str
+    amount: int
+    reason: str
+    workflow: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class BudgetDelegated:
     """Part of a budget was delegated to the bearer of a token.
 

@@ -96,9 +96,16 @@ def describe(rejection: Rejection) -> str:
         template += "; {unready}"
     if start_ms := rejection.number(EARLIEST_START):
         template += f"; the earliest window that fits starts at {format_utc(start_ms)}"
-    if renews_ms := rejection.number(RENEWS_AT):
+    if (renews_ms := rejection.number(RENEWS_AT)) and not _exceeds_whole_budget(rejection):
         template += f"; it renews at {format_utc(renews_ms)}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
+
+
+def _exceeds_whole_budget(rejection: Rejection) -> bool:
+    """Return whether a call needs more than a renewal would bring."""
+    amounts = {name.partition(".")[0]: amount for name, amount in rejection.numbers}
+    is_call = rejection.field in ("usage", "caller.workflow_id")
+    return is_call and amounts.get("asked_time", 0) > amounts.get("budget_time", 0)
 
 
 def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:

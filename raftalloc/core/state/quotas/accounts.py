@@ -170,6 +170,24 @@ class Account:
         if amount < 0:
             self._lower_reached(now_ms)
 
+    def adjust(self, amount: int, now_ms: int) -> None:
+        """Correct the spending. A credit comes off the latest steps first, and stops at zero."""
+        self.set_rate(self.rate, now_ms)  # Bring `spent` and the period up to date.
+        steps = [*self.past_steps, self.spent + max(0, amount)]
+        credit = max(0, -amount)
+        for position in reversed(range(len(steps))):
+            taken = min(credit, steps[position])
+            steps[position] -= taken
+            credit -= taken
+        self.spent = steps.pop()
+        self.past_steps = tuple(steps)
+        # An estimate that is withdrawn later must not be refunded a second time.
+        self.calls = min(self.calls, self.spent)
+        self.estimated = max(0, min(self.estimated + min(0, amount), self.calls))
+        if not self.calls:
+            self.calls_since_ms = 0
+        self._lower_reached(now_ms)
+
     def waive(self, waivers: Sequence[Waiver], now_ms: int) -> None:
         """Leave parts of the time since `as_of_ms` uncharged."""
         if self.rate:

@@ -168,11 +168,12 @@ def advance_meter(
 
 
 def charge_hold(meter: CallsBilled, now_ms: int) -> CallsBilled:
-    """Build the event that charges an expired hold as an estimate."""
+    """Build the event that charges an expired hold as an estimate, as far as its calls had got."""
+    lost = min_costs(meter.held, meter.accrued or meter.held)
     return advance_meter(
-        meter,
+        replace(meter, accrued=()),
         reported=(),
-        estimated=add_costs(meter.estimated_total, meter.held),
+        estimated=add_costs(meter.estimated_total, lost),
         held=(),
         now_ms=now_ms,
         sequence=meter.sequence,

@@ -18,8 +18,7 @@ def prices(replica, model):
 def test_imported_prices_give_the_calculators_cost(cli, replica):
     cli("price set cpu=1")
     cli("price import openai")
-    output = cli("price import claude claude-sonnet-4-5-20250929 --provider anthropic").output
-    assert "prompt's length" in " ".join(output.split())
+    cli("price import claude claude-sonnet-4-5-20250929 --provider anthropic")
     counts = {"output_tokens": 700, "cache_read_tokens": 5000, "cache_write_tokens": 3000}
     for model in ("gpt-4o", "gpt-4o-2024-08-06", "gpt-4", "claude-sonnet-4-5-20250929"):
         price = prices(replica, model)
@@ -58,9 +57,28 @@ def test_unknown_names_and_another_currency_change_nothing(cli, replica):
 
 
 @pytest.mark.slow
-def test_too_many_prices_name_the_remedy(cli):
-    cli("price import openai")
-    assert "name only the models" in cli("price import openrouter", exit_code=2).output
+def test_a_large_provider_takes_one_entry(cli, replica):
+    cli("price import openrouter")
+    assert [(each.dimension, each.source) for each in replica.get_prices().token_rates] == [
+        ("list", "openrouter")
+    ]
+    cli("price delete openrouter:list")
+    assert not replica.get_prices().token_rates
+
+
+def test_an_import_keeps_a_price_that_was_set_unless_it_names_the_model(cli, replica):
+    cli("price set groq:input_tokens=7 --model llama-3.1-8b-instant")
+    assert "llama-3.1-8b-instant" in cli("price import groq").output
+    assert prices(replica, "llama-3.1-8b-instant") == {"input_tokens": 7}
+    assert len(cli("price set cpu=1").output.splitlines()) < 15
+    cli("price import groq llama-3.1-8b-instant")
+    assert prices(replica, "llama-3.1-8b-instant")["input_tokens"] < 1
+
+
+def test_a_deployment_borrows_prices(cli, replica):
+    cli("price import azure prod-chat=gpt-4o")
+    assert prices(replica, "prod-chat")["input_tokens"] == 2.5
+    assert {each.source for each in replica.get_prices().token_rates} == {"azure:gpt-4o"}
 
 
 def test_a_missing_extra_names_the_install_command(cli, monkeypatch):
@@ -68,3 +86,13 @@ def test_a_missing_extra_names_the_install_command(cli, monkeypatch):
     monkeypatch.delitem(sys.modules, "raftalloc.integrations.llm.list_prices", raising=False)
     monkeypatch.delattr(raftalloc.integrations.llm, "list_prices", raising=False)
     assert "raftalloc[llm]" in cli("price import openai", exit_code=2).output
+
+
+def test_a_team_key_takes_one_command_and_its_spending_can_be_corrected(cli, replica):
+    cli("auth token create research --budget cost=500/month --ttl 90d")
+    assert "research" in cli("auth list").output
+    cli("quota adjust research cost=32.5 --reason 'a batch job'")
+    cli("quota adjust research cost=-2 --reason refund")
+    assert "30.5" in cli("quota list").output
+    assert "a batch job" in cli("audit log --kind budget --json").output
+    assert "reason" in cli("quota adjust research cost=-2 --reason ' '", exit_code=2).output

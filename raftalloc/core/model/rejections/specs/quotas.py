@@ -11,6 +11,7 @@ from raftalloc.core.model.rejections.codes import (
     QUOTA_CYCLE,
     QUOTA_EXCEEDED,
     QUOTA_IN_USE,
+    UNKNOWN_BUDGET,
     UNKNOWN_DELEGATION,
     UNKNOWN_QUOTA,
     UNPRICED_MODEL,
@@ -163,6 +164,18 @@ SPECS: Final = (
         meaning="A cost budget covers the call, but its model has no price.",
         message="a cost budget covers this call, but its model has no price; run `raftalloc price set {subject}`",
         remedy="give each PRICE per million, or 0 for a free model",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_BUDGET,
+        category="NOT_FOUND",
+        meaning="The quota has no budget of this kind, or the workflow has spent nothing of one.",
+        message="quota {subject} has no budget of this kind",
+        remedy="see `raftalloc quota show` for its budgets",
+        variants=(
+            Variant(
+                "workflow", "this workflow has spent nothing of such a budget in quota {subject}"
+            ),
+        ),
     ),
     RejectionSpec(
         code=UNKNOWN_DELEGATION,

@@ -1,0 +1,129 @@
+"""Merge a provider's list prices into the cluster's price list."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1.analytics_pb2 import TokenRate
+from raftalloc.client.model.prices import Price, merge_prices, price_key
+from raftalloc.core.model.costs import LIST, TOKEN_PRICES_MAX
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+FLAT_PRICES_MAX: Final = TOKEN_PRICES_MAX // 3
+"""A provider with more would crowd out the others, so only its calls' own costs are used."""
+
+
+@dataclass(slots=True)
+class ImportedPrices:
+    """One import.
+
+    Attributes:
+        provider: The provider's ID in genai-prices.
+        lenders: For each model that was named, the listed one whose prices it takes.
+        flat: The prices for callers that do not compute a call's cost.
+        has_sources: Whether the cluster can mark prices as imported.
+    """
+
+    limit: str
+    provider: str
+    lenders: dict[str, str]
+    flat: list[TokenRate]
+    effective_ms: int
+    has_sources: bool = True
+    _kept_models: set[str] = field(default_factory=set)
+    _has_flat: bool = True
+
+    def merge_into(self, stored: list[Price]) -> list[Price]:
+        """Return the new price list. Raises `InvalidRequest` if it would be too long."""
+        own = [
+            each for each in stored if isinstance(each, TokenRate) and each.provider == self.limit
+        ]
+        for each in self.flat:
+            each.source = self._source(each.model)
+        if self.lenders or not self.has_sources:
+            self._has_flat = True
+            self._kept_models = set()
+            merged = self._merge(stored, own, self.flat)
+        else:
+            merged = self._merge_all(stored, own)
+        if (count := _count(merged)) > TOKEN_PRICES_MAX:
+            problem = f"the list would have {count} API prices, and holds {TOKEN_PRICES_MAX}"
+            raise InvalidRequest("MODEL", problem, "name only the models that you use")
+        return merged
+
+    def notes(self) -> Iterator[str]:
+        if not self.has_sources:
+            yield (
+                "This cluster's rules are older than version 4, so each model has one flat price, "
+                "and its name must match exactly."
+            )
+        if not self._has_flat:
+            yield (
+                "There are too many to store, so callers need the `llm` extra. "
+                "For one without it, import its models by name."
+            )
+        if self._kept_models:
+            names = ", ".join(sorted(self._kept_models))
+            yield f"These keep the prices that were set for them, unless you name them: {names}."
+
+    def _source(self, model: str) -> str:
+        if not self.has_sources:
+            return ""
+        lender = self.lenders.get(model, model)
+        return self.provider if lender == model else f"{self.provider}:{lender}"
+
+    def _merge_all(self, stored: list[Price], own: list[TokenRate]) -> list[Price]:
+        listed = {price_key(each): each.micros_per_million for each in self.flat}
+        # A price that equals the list's is from an import under older rules.
+        self._kept_models = {each.model for each in self.flat} & {
+            each.model
+            for each in _latest(own).values()
+            if ":" in each.source
+            or not (each.source or listed.get(price_key(each)) == each.micros_per_million)
+        }
+        flat = [each for each in self.flat if each.model not in self._kept_models]
+        marker = TokenRate(
+            provider=self.limit,
+            dimension=LIST,
+            source=self.provider,
+            effective_ms=self.effective_ms,
+        )
+        merged = self._merge(stored, own, [marker, *flat])
+        self._has_flat = len(flat) <= FLAT_PRICES_MAX and _count(merged) <= TOKEN_PRICES_MAX
+        if self._has_flat:
+            return merged
+        present = {each.model for each in own}
+        return self._merge(stored, own, [marker, *(each for each in flat if each.model in present)])
+
+    def _merge(
+        self, stored: list[Price], own: list[TokenRate], new: list[TokenRate]
+    ) -> list[Price]:
+        """Add prices. Dated ones that change nothing would only fill the list."""
+        if not self.effective_ms:  # A price left over in another dimension would keep a model flat.
+            models = {each.model for each in new if each.model and each.source}
+            replaced = {price_key(each) for each in own if each.model in models}
+            return merge_prices([each for each in stored if price_key(each) not in replaced], new)
+        in_force = _latest([each for each in own if each.effective_ms < self.effective_ms])
+        replaced = {price_key(each) for each in own if each.effective_ms == self.effective_ms}
+        changes = [
+            each
+            for each in new
+            if price_key(each) in replaced or _value(in_force.get(price_key(each))) != _value(each)
+        ]
+        return merge_prices(stored, changes)
+
+
+def _latest(rates: list[TokenRate]) -> dict[tuple[str, ...], TokenRate]:
+    return {price_key(each): each for each in sorted(rates, key=lambda each: each.effective_ms)}
+
+
+def _value(rate: TokenRate | None) -> tuple[int, str] | None:
+    return None if rate is None else (rate.micros_per_million, rate.source)
+
+
+def _count(prices: list[Price]) -> int:
+    return sum(isinstance(each, TokenRate) for each in prices)

@@ -1,0 +1,151 @@
+"""A team's key in daily use: limits by model, its balance, corrections, expiry and outages."""
+
+import asyncio
+import json
+
+import pytest
+
+from raftalloc import SyncResourceManager
+from raftalloc.client.stubs.generated import AccessService
+from raftalloc.client.stubs.throttle import ThrottleService
+from raftalloc.errors import Forbidden, Rejected, Unavailable
+from tests.integrations.llm.support import PROMPT, eventually
+from tools.support.mock_provider.replies import error_reply, json_reply
+from tools.support.waiting import WAIT_TIMEOUT_S
+
+TOKENS = {"tokens": "10000/30d"}
+
+
+def balance(team, **headers):
+    connection = team.send("/-/balance", None, "GET", prefix="", **headers)
+    return json.loads(connection.getresponse().read())
+
+
+def spent(team, manager):
+    return manager.get_quota_usage(team.name).budgets[0].spent
+
+
+def thousand_tokens():
+    return json_reply({"usage": {"prompt_tokens": 100, "completion_tokens": 900}})
+
+
+@pytest.mark.parametrize(("subject", "other_status"), [("gpt-4o", 200), ("this key", 429)])
+def test_a_429_that_names_a_model_stops_only_that_model(
+    team, manager, provider, subject, other_status
+):
+    team.serve(wait=10)
+    message = f"Rate limit reached for {subject} on tokens per min"
+    replies = iter([error_reply(429, {"retry-after": "50"}, message=message)])
+    provider.script = lambda: next(replies, None)
+    for _ in range(2):
+        assert team.call(body=PROMPT | {"model": "gpt-4o-2024-08-06"}).status == 429
+    assert len(provider.paths) == 1
+    assert team.call(body=PROMPT | {"model": "gpt-4o-mini"}).status == other_status
+
+
+def test_the_model_chooses_the_limit(team, manager):
+    manager.set_rate_limit(f"{team.name}-mini", requests="1/day")
+    team.serve(model_limits=(("*-mini", f"{team.name}-mini"),))
+    models = ("a-mini", "b-mini", "large")
+    assert [team.call(body=PROMPT | {"model": each}).status for each in models] == [200, 429, 200]
+
+
+def test_a_budget_needs_no_rate_limit_unless_others_have_one(team, manager):
+    manager.delete_rate_limit(team.name)
+    assert "UNKNOWN_RATE_LIMIT" in team.call().text
+    team.set_quota(budgets=TOKENS)
+    assert team.call().status == 200
+    manager.set_rate_limit(team.name, requests="10/s", agent_id="someone_else")
+    assert "UNKNOWN_RATE_LIMIT" in team.call(x_raftalloc_agent="new").text
+
+
+def test_a_key_holder_reads_its_balance(team, provider):
+    team.set_quota(budgets=TOKENS, workflow_budgets={"tokens": 5000})
+    provider.script = thousand_tokens
+    for workflow in ("mine", "other"):
+        team.call(x_raftalloc_workflow=workflow)
+    shown = balance(team, x_raftalloc_workflow="mine")
+    assert [(each["workflow"], each["spent"], each["left"]) for each in shown["budgets"]] == [
+        (None, 2000, 8000),
+        ("mine", 1000, 4000),
+    ]
+    assert shown["token_expires_at"]
+    assert "error" in balance(team, authorization="Bearer " + "x" * 40)
+
+
+def test_spending_is_corrected_only_from_above(team, cluster, manager, provider):
+    team.set_quota(budgets={"tokens": "1100/30d"})
+    provider.script = thousand_tokens
+    assert team.call().status == 200
+    eventually(lambda: spent(team, manager), 1000)
+    assert team.call().status == 400
+    manager.set_quota(f"{team.name}-sub", {}, parent=team.name, budgets=TOKENS)
+    manager.bind_role(f"{team.name}-admin", "quota-admin", quota=team.name)
+    token = manager.issue_token(f"{team.name}-admin").secret
+    with SyncResourceManager(
+        endpoints=cluster.endpoints, tls=cluster.tls, token=token, timeout=WAIT_TIMEOUT_S
+    ) as admin:
+        with pytest.raises(Forbidden):
+            admin.adjust_spending(team.name, "tokens", -500, reason="more for us")
+        usage = admin.adjust_spending(f"{team.name}-sub", "tokens", 7, reason="a batch job")
+    assert usage.budgets[0].spent == 7
+    assert spent(team, manager) == 1000
+    with pytest.raises(Rejected, match="no budget"):
+        manager.adjust_spending(team.name, "cost", -1, reason="wrong kind")
+    assert manager.adjust_spending(team.name, "tokens", -5000, reason="typo").budgets[0].spent == 0
+    assert team.call().status == 200
+
+
+@pytest.mark.slow
+def test_an_expired_token_settles_its_open_stream(team, manager, provider):
+    team.set_quota(budgets={"tokens": "100000/30d"})
+    team.call()  # A slow first call must not use up the short token.
+    before = balance(team)["budgets"][0]["spent"]
+    provider.script = provider.stalled_stream
+    token = manager.issue_token(team.name, ttl=8).secret
+    body = PROMPT | {"max_tokens": 64_000, "stream": True}
+    assert (
+        team.send("/v1/messages", body, authorization=f"Bearer {token}").getresponse().status == 200
+    )
+    eventually(lambda: spent(team, manager) - before, 100 + 50 + 9000 + 1)
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """Return a list. While it is not empty, the proxy's draws and token checks fail."""
+    is_down = []
+
+    def cut(owner, name):
+        working = getattr(owner, name)
+
+        async def method(*arguments, **options):
+            if is_down:
+                await asyncio.sleep(0.01)
+                raise Unavailable("no replica answers")
+            return await working(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, method)
+
+    cut(ThrottleService, "draw")
+    cut(AccessService, "who_am_i")
+    return is_down
+
+
+def test_an_outage_is_ridden_out_within_the_balance_and_billed_once(
+    team, manager, provider, outage
+):
+    team.set_quota(budgets=TOKENS)
+    team.serve(outage=600, wait=5)
+    provider.script = thousand_tokens
+    bodies = [PROMPT | {"model": model, "max_tokens": 900} for model in ("a", "b")]
+    assert [team.call(body=each).status for each in bodies] == [200, 200]
+    balance(team)
+    outage.append(True)
+    served = 2
+    while (status := team.call(body=bodies[served % 2]).status) == 200:
+        served += 1
+        assert served <= 10
+    assert status == 503
+    assert served >= 7
+    outage.clear()
+    eventually(lambda: spent(team, manager), served * 1000)
