@@ -485,8 +485,10 @@ def _project_fleet(
     work.spend(50 + len(free) // 20)
     reservations = releases.state.reservations
     if reservations.by_id:
-        changes = booking_changes(reservations.bookings.during(at_ms, booked_before_ms))
-        changes.select(changes.times <= at_ms).add_to(free, device_free)
+        bookings = reservations.bookings.during(at_ms, booked_before_ms)
+        if len(bookings.row):
+            changes = booking_changes(bookings)
+            changes.select(changes.times <= at_ms).add_to(free, device_free)
     return free, device_free
 
 
