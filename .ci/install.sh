@@ -39,6 +39,7 @@ install_servers() {
     fi
     have prometheus promtool || extract prometheus
     have promtool || extract promtool # Newer distributions package it separately.
+    have prometheus-alertmanager || extract prometheus-alertmanager
     have etcd || extract etcd-server
 
     # These need shared libraries, so install them fully.

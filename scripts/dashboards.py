@@ -328,10 +328,32 @@ def tenants() -> Json:
         ),
         Panel(
             "Time until a budget runs out",
-            "At the current usage. Budgets that last their whole period are not shown.",
+            "Projected from past and present spending. Budgets that last their whole period are not shown.",
             {budget: state("budget_exhaustion_seconds", f"{by}, period", QUOTA)},
             "s",
             empty="Every budget lasts its period",
+        ),
+    ]
+    line = "month, team, quota, provider, model"
+    cost = state("billed_cost_total", line, QUOTA, PROVIDER)
+    tokens = state(
+        "billed_usage_total", f"{line}, dimension", QUOTA, PROVIDER, 'dimension!="requests"'
+    )
+    bills = [
+        Panel(
+            "API cost by team",
+            "Each month's cost so far, without estimates, in the price list's currency.",
+            {"{{team}} {{month}}": f"sum by (month, team) ({cost})"},
+        ),
+        Panel(
+            "API cost by model",
+            "The same cost, by provider and model.",
+            {"{{provider}} {{model}} {{month}}": f"sum by (month, provider, model) ({cost})"},
+        ),
+        Panel(
+            "Billed tokens",
+            "Each month's tokens so far, as providers reported them.",
+            {"{{dimension}} {{month}}": f"sum by (month, dimension) ({tokens})"},
         ),
     ]
     limit = "provider, dimension"
@@ -400,7 +422,7 @@ def tenants() -> Json:
             "kind": "raftalloc_kind_capacity_units",
             "provider": "raftalloc_rate_limit_ratio",
         },
-        {"Quotas": quotas, "Budgets": [budgets], "Rate limits": rate_limits},
+        {"Quotas": quotas, "Budgets": [budgets, bills], "Rate limits": rate_limits},
     )
 
 
@@ -646,11 +668,64 @@ def cluster_health() -> Json:
     )
 
 
+def proxy() -> Json:
+    upstream = 'upstream=~"$upstream"'
+
+    def responses(by: str, *matchers: str) -> str:
+        return f"sum by ({by}) ({rate('proxy_responses_total', upstream, *matchers)})"
+
+    def latency(title: str, description: str, phase: str) -> Panel:
+        matchers = upstream, f'phase="{phase}"'
+        queries = {
+            f"{{{{upstream}}}} p{percent}": quantile(
+                percent / 100, "proxy_seconds", "upstream", *matchers
+            )
+            for percent in (50, 99)
+        }
+        return Panel(title, description, queries, "s", empty="No calls")
+
+    failures = responses("upstream", 'status=~"5.."')
+    calls = [
+        Panel(
+            "Responses",
+            "Calls per second by status. A code marks an error of the proxy's own.",
+            {"{{upstream}} {{status}} {{code}}": responses("upstream, status, code")},
+            "reqps",
+        ),
+        Panel(
+            "Failures",
+            "The share of calls that end with a 5xx status.",
+            {"{{upstream}}": f"{failures} / {responses('upstream')}"},
+            "percentunit",
+            empty="No calls",
+        ),
+        Panel(
+            "Open calls",
+            "Calls that wait for admission, and those that run.",
+            {
+                "{{upstream}} {{state}}": f"sum by (upstream, state) ({metric('proxy_calls', upstream)})"
+            },
+        ),
+    ]
+    latencies = [
+        latency("Admission", "Time until a call is sent, including rate limits.", "admission"),
+        latency("Upstream", "Time from then until the response starts.", "upstream"),
+        latency("Total", "Time until the response ends.", "total"),
+    ]
+    return dashboard(
+        "Proxy",
+        "Traffic, failures and latency by upstream.",
+        {"upstream": "raftalloc_proxy_calls"},
+        {"Calls": [calls], "Latency": [latencies]},
+        job_metric="raftalloc_proxy_calls",
+    )
+
+
 def generate() -> dict[Path, str]:
     """Return the contents of each dashboard file."""
     return {
         DIRECTORY / f"{each['uid']}.json": json.dumps(each, indent=2) + "\n"
-        for each in (capacity(), tenants(), cluster_health())
+        for each in (capacity(), tenants(), cluster_health(), proxy())
     }
 
 

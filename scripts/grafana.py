@@ -51,6 +51,7 @@ def dashboard(
     description: str,
     variables: Mapping[str, str],
     sections: Mapping[str, Sequence[Sequence[Panel]]],
+    job_metric: str = "raftalloc_replica_info",
 ) -> Json:
     """Lay out titled sections of rows. `variables` maps labels to a metric that has them."""
     panels, ids, top = [], count(1), 0
@@ -97,7 +98,7 @@ def dashboard(
         "templating": {
             "list": [
                 {**source, "query": "prometheus"},
-                _variable("job", "raftalloc_replica_info") | {"label": "Cluster"},
+                _variable("job", job_metric) | {"label": "Cluster"},
                 *filters,
             ]
         },

@@ -1,13 +1,22 @@
 # Alerts for raftalloc. Each has an entry in docs/guides/runbook.md and a test in alerts_test.yml.
 #
-# A cluster is one scrape job whose name starts with "raftalloc". Every replica reports the same
+# A scrape job has any name and any targets, but at most one cluster. Every replica reports the same
 # replicated state, so those rules take the maximum over the ready replicas.
 groups:
   - name: raftalloc-cluster
     rules:
+      # A target is a replica if it said so in the last day. For one that has been silent for longer,
+      # the job's name decides.
+      - record: raftalloc:replica:up
+        expr: |
+          up and on (job, instance) present_over_time(raftalloc_replica_info[1d])
+          or up{job=~"raftalloc.*", job!~".*(proxy|controller).*"} == 0
+          unless on (job) present_over_time(raftalloc_proxy_buffered_bytes[1d])
+
+      # Service discovery drops the targets of deleted pods, and their `up` with them.
       - alert: RaftallocNoLeader
         expr: |
-          count by (job) (up{job=~"raftalloc.*"})
+          count by (job) (raftalloc:replica:up or present_over_time(raftalloc_replica_info[1h]))
           unless on (job) raftalloc_raft_is_leader == 1
         for: 1m
         labels: {severity: critical}
@@ -28,7 +37,7 @@ groups:
           runbook: docs/guides/runbook.md#raftallocredundancylost
 
       - alert: RaftallocReplicaDown
-        expr: up{job=~"raftalloc.*"} == 0 or raftalloc_ready == 0
+        expr: raftalloc:replica:up == 0 or raftalloc_ready == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -306,6 +315,32 @@ groups:
           summary: "{{ $value }} quotas exceed their rules and will lose allocations."
           runbook: docs/guides/runbook.md#raftallocquotaoverrun
 
+      # The threshold is a label, so that reaching the next one sends another notification.
+      - alert: RaftallocBudgetWarning
+        expr: |
+          count_values by (job, quota, kind, period) (
+            "percent",
+            max by (job, quota, kind, period) (
+              round(100 * raftalloc_budget_threshold_ratio, 0.1)
+              and on (job, instance) raftalloc_ready == 1
+            ) > 0 < 100
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: Quota {{ $labels.quota }} has spent {{ $labels.percent }}% of its {{ $labels.kind }} budget ({{ $labels.period }}).
+          runbook: docs/guides/runbook.md#raftallocbudgetwarning
+
+      - alert: RaftallocBudgetRefusing
+        expr: |
+          min by (job, quota, kind, period) (
+            raftalloc_budget_refusal_age_seconds < 900
+            and on (job, instance) raftalloc_ready == 1
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: The {{ $labels.kind }} budget ({{ $labels.period }}) of quota {{ $labels.quota }} is refusing work.
+          runbook: docs/guides/runbook.md#raftallocbudgetrefusing
+
       - alert: RaftallocBudgetExhausted
         expr: |
           max by (job, quota, kind, period) (
@@ -364,6 +399,40 @@ groups:
         annotations:
           summary: A billing error blocks calls to {{ $labels.provider }}.
           runbook: docs/guides/runbook.md#raftallocproviderblocked
+
+  - name: raftalloc-proxy
+    rules:
+      # increase() misses the calls that failed before a proxy's first scrape.
+      - alert: RaftallocProviderKeyRejected
+        expr: |
+          sum by (job, upstream) (
+            increase(raftalloc_proxy_responses_total{code="UPSTREAM_UNAUTHENTICATED"}[5m]) > 0
+            or raftalloc_proxy_responses_total{code="UPSTREAM_UNAUTHENTICATED"} > 0
+            unless present_over_time(raftalloc_proxy_responses_total[1h] offset 5m)
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: Upstream {{ $labels.upstream }} rejects the proxy's key.
+          runbook: docs/guides/runbook.md#raftallocproviderkeyrejected
+
+      - alert: RaftallocProxyErrors
+        expr: |
+          sum by (job, upstream) (rate(raftalloc_proxy_responses_total{status=~"5.."}[5m]))
+          / sum by (job, upstream) (rate(raftalloc_proxy_responses_total[5m]))
+          > 0.1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.upstream }} fail."
+          runbook: docs/guides/runbook.md#raftallocproxyerrors
+
+      - alert: RaftallocProxyDown
+        expr: up == 0 and on (job, instance) present_over_time(raftalloc_proxy_buffered_bytes[1d])
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Proxy {{ $labels.instance }} is unreachable.
+          runbook: docs/guides/runbook.md#raftallocproxydown
 
   - name: raftalloc-audit
     rules:

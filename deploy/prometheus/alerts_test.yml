@@ -11,6 +11,8 @@ tests:
       - {series: 'up{job="raftalloc-a",instance="n1"}', values: 1+0x9}
       - {series: 'up{job="raftalloc-b",instance="n1"}', values: 1+0x60}
       - {series: 'up{job="raftalloc-down",instance="n1"}', values: 1 1 0+0x9}
+      - {series: 'raftalloc_replica_info{job="raftalloc-a",instance="n1"}', values: 1+0x9}
+      - {series: 'raftalloc_replica_info{job="raftalloc-b",instance="n1"}', values: 1+0x9}
       - {series: 'up{job="other",instance="n1"}', values: 0+0x60}
       - {series: 'raftalloc_raft_is_leader{job="raftalloc-a",instance="n1"}', values: 1 1 0+0x9}
       - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n1"}', values: 1 1 0 1+0x9}
@@ -573,6 +575,157 @@ tests:
             exp_annotations:
               summary: 2 quotas exceed their rules and will lose allocations.
               runbook: docs/guides/runbook.md#raftallocquotaoverrun
+
+  - name: RaftallocBudgetWarning
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_budget_threshold_ratio{job="raftalloc-a",instance="n1",kind="cost",quota="risk",period="month"}', values: 0 0.8 0.95}
+      - {series: 'raftalloc_budget_threshold_ratio{job="raftalloc-b",instance="n1",kind="cost",quota="risk",period="month"}', values: 0 0 1}
+      - {series: 'raftalloc_budget_threshold_ratio{job="raftalloc-b",instance="n2",kind="cost",quota="risk",period="month"}', values: 0.8+0x9}
+    alert_rule_test:
+      - {alertname: RaftallocBudgetWarning, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocBudgetWarning
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: cost, quota: risk, period: month, percent: "95"}
+            exp_annotations:
+              summary: Quota risk has spent 95% of its cost budget (month).
+              runbook: docs/guides/runbook.md#raftallocbudgetwarning
+
+  - name: RaftallocBudgetRefusing
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_budget_refusal_age_seconds{job="raftalloc-a",instance="n1",kind="cost",quota="risk",period="month"}', values: _ 5+60x30}
+      - {series: 'raftalloc_budget_refusal_age_seconds{job="raftalloc-b",instance="n1",kind="cost",quota="risk",period="month"}', values: 900+60x30}
+      - {series: 'raftalloc_budget_refusal_age_seconds{job="raftalloc-b",instance="n2",kind="cost",quota="risk",period="month"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: RaftallocBudgetRefusing, eval_time: 16m, exp_alerts: []}
+      - alertname: RaftallocBudgetRefusing
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, kind: cost, quota: risk, period: month}
+            exp_annotations:
+              summary: The cost budget (month) of quota risk is refusing work.
+              runbook: docs/guides/runbook.md#raftallocbudgetrefusing
+
+  - name: RaftallocProviderKeyRejected
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="openai",status="502",code="UPSTREAM_UNAUTHENTICATED"}', values: 0+0x9 1+0x20}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p2",upstream="new",status="502",code="UPSTREAM_UNAUTHENTICATED"}', values: _x10 3+0x20}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="good",status="502",code="UPSTREAM_UNAUTHENTICATED"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: RaftallocProviderKeyRejected, eval_time: 17m, exp_alerts: []}
+      - alertname: RaftallocProviderKeyRejected
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods, upstream: openai}
+            exp_annotations:
+              summary: Upstream openai rejects the proxy's key.
+              runbook: docs/guides/runbook.md#raftallocproviderkeyrejected
+          - exp_labels: {severity: critical, job: pods, upstream: new}
+            exp_annotations:
+              summary: Upstream new rejects the proxy's key.
+              runbook: docs/guides/runbook.md#raftallocproviderkeyrejected
+
+  - name: RaftallocProxyErrors
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="openai",status="200",code=""}', values: 0+3x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="openai",status="500",code=""}', values: 0+1x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="good",status="200",code=""}', values: 0+10x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="good",status="400",code=""}', values: 0+10x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="good",status="502",code=""}', values: 0+2x30}
+    alert_rule_test:
+      - {alertname: RaftallocProxyErrors, eval_time: 5m, exp_alerts: []}
+      - alertname: RaftallocProxyErrors
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods, upstream: openai}
+            exp_annotations:
+              summary: 25% of the calls to openai fail.
+              runbook: docs/guides/runbook.md#raftallocproxyerrors
+
+  - name: RaftallocProxyDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kubernetes-pods",instance="n1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_replica_info{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'raftalloc_raft_is_leader{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'up{job="kubernetes-pods",instance="other"}', values: 0+0x200}
+      - {series: 'up{job="raftalloc-proxy",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'up{job="raftalloc-llm",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_proxy_buffered_bytes{job="raftalloc-llm",instance="p1"}', values: 0 0 stale}
+    alert_rule_test:
+      - {alertname: RaftallocProxyDown, eval_time: 3m, exp_alerts: []}
+      - alertname: RaftallocProxyDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-llm, instance: p1}
+            exp_annotations:
+              summary: Proxy p1 is unreachable.
+              runbook: docs/guides/runbook.md#raftallocproxydown
+
+  - name: A cluster is found under any job name, and a proxy is not one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kubernetes-pods",instance="n1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_replica_info{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'raftalloc_raft_is_leader{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'up{job="kubernetes-pods",instance="other"}', values: 0+0x200}
+      - {series: 'up{job="raftalloc-proxy",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'up{job="raftalloc-llm",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_proxy_buffered_bytes{job="raftalloc-llm",instance="p1"}', values: 0 0 stale}
+    alert_rule_test:
+      - {alertname: RaftallocNoLeader, eval_time: 2m, exp_alerts: []}
+      - alertname: RaftallocNoLeader
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kubernetes-pods}
+            exp_annotations:
+              summary: kubernetes-pods has no leader and cannot allocate.
+              runbook: docs/guides/runbook.md#raftallocnoleader
+
+  - name: Every pod is deleted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_replica_info{job="pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'raftalloc_raft_is_leader{job="pods",instance="n1"}', values: 1 1 stale}
+    alert_rule_test:
+      - {alertname: RaftallocNoLeader, eval_time: 2m, exp_alerts: []}
+      - alertname: RaftallocNoLeader
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods}
+            exp_annotations:
+              summary: pods has no leader and cannot allocate.
+              runbook: docs/guides/runbook.md#raftallocnoleader
+
+  - name: Only replicas count as replicas
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kubernetes-pods",instance="n1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_replica_info{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'raftalloc_raft_is_leader{job="kubernetes-pods",instance="n1"}', values: 1 1 stale}
+      - {series: 'up{job="kubernetes-pods",instance="other"}', values: 0+0x200}
+      - {series: 'up{job="raftalloc-proxy",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'up{job="raftalloc-llm",instance="p1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_proxy_buffered_bytes{job="raftalloc-llm",instance="p1"}', values: 0 0 stale}
+    alert_rule_test:
+      - {alertname: RaftallocReplicaDown, eval_time: 6m, exp_alerts: []}
+      - alertname: RaftallocReplicaDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kubernetes-pods, instance: n1}
+            exp_annotations:
+              summary: Replica n1 is unreachable or not ready.
+              runbook: docs/guides/runbook.md#raftallocreplicadown
 
   - name: RaftallocBudgetExhausted
     interval: 1m

@@ -6,9 +6,14 @@ global:
 rule_files:
   - alerts.yml
 
+alerting:
+  alertmanagers:
+    - static_configs:
+        - targets: ["127.0.0.1:9093"]
+
 scrape_configs:
-  # Use one job per cluster, with a name that starts with "raftalloc".
+  # Use one job per cluster.
   - job_name: raftalloc
     static_configs:
-      # The `http` address of every replica.
+      # The `http` address of every replica. Add the `--http` address of each proxy.
       - targets: ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]

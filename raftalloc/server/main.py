@@ -133,7 +133,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         on_refusal=evictor.record_refusal,
     )
     http_server = HttpServer(
-        metrics=lambda: running.gate.call(running.metrics.render),
+        metrics=running.scrape,
         health=running.unhealthy_reason,
         ready=running.not_ready_reason,
     )

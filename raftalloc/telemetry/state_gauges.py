@@ -17,7 +17,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
-from raftalloc.core.model.periods import ROLLING, format_period
+from raftalloc.core.model.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttle import SLOTS
@@ -28,8 +28,9 @@ from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
 from raftalloc.telemetry.gauge_tables import GaugeTable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
+    from raftalloc.core.state.quotas.accounts import Account
     from raftalloc.core.state.root import State
     from raftalloc.telemetry.gauge_tables import Row
 
@@ -50,6 +51,8 @@ class Scrape:
 
     state: State
     now_ms: int
+    exhaustion_ms: Callable[[str, Account, int], int]
+    refused_ms: Callable[[str, Account, int], int]
     directory: str
     voters: int
     voters_active: int | None
@@ -138,13 +141,16 @@ def _budget_rows(scrape: Scrape) -> Iterator[Row]:
             # The entry that starts the next period may not have been applied yet.
             at_ms = max(min(scrape.now_ms, account.ends_ms), account.as_of_ms)
             spent = account.spent_at(at_ms) / budget.total_unit_ms if budget.amount else 1
-            exhaustion_ms = account.exhaustion_ms(at_ms)
-            labels = (
-                state.quotas.names[row],
-                budget.kind,
-                format_period(budget.period, budget.length_ms),
+            name = state.quotas.names[row]
+            exhaustion_ms = scrape.exhaustion_ms(name, account, scrape.now_ms)
+            refused_ms = scrape.refused_ms(name, account, scrape.now_ms)
+            values = (
+                spent,
+                (exhaustion_ms - scrape.now_ms) / 1000 if exhaustion_ms else None,
+                account.reached / EXHAUSTED,
+                (scrape.now_ms - refused_ms) / 1000 if refused_ms else None,
             )
-            yield labels, (spent, (exhaustion_ms - at_ms) / 1000 if exhaustion_ms else None)
+            yield (name, budget.kind, format_period(budget.period, budget.length_ms)), values
 
 
 def _queue_rows(scrape: Scrape) -> Iterator[Row]:
@@ -271,8 +277,16 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
                 "Fraction of a budget spent in its current period. Above 1 if it is overspent."
             ),
             "raftalloc_budget_exhaustion_seconds": (
-                "Time until a budget runs out at the current usage. "
+                "Projected time until a budget runs out. "
                 "Absent if it lasts until the end of its period."
+            ),
+            "raftalloc_budget_threshold_ratio": (
+                "The highest warning threshold that a budget has reached in its current period, "
+                "0 if none, or 1 if it is exhausted."
+            ),
+            "raftalloc_budget_refusal_age_seconds": (
+                "Time since a budget last refused a request or call. "
+                "Absent if it has not since it was renewed or changed, or the replica started."
             ),
         },
         _budget_rows,

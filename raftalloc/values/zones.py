@@ -53,6 +53,11 @@ def month_bounds(text: str, zone: str, now_ms: int) -> tuple[int, int]:
     return _midnight_ms(first, zone), _midnight_ms(following, zone)
 
 
+def month_name(at_ms: int, zone: str) -> str:
+    """Return the month that contains a time, such as `2026-11`."""
+    return f"{_date(at_ms, zone):%Y-%m}"
+
+
 def day_starts(from_ms: int, until_ms: int, zone: str) -> Iterator[int]:
     """Yield the start of the day that contains `from_ms`, and of later ones before `until_ms`."""
     day = _date(from_ms, zone)

@@ -42,4 +42,8 @@ def generate() -> dict[Path, str]:
     }
     files[ROOT / "config" / "schema.json"] = json.dumps(build_json_schema(), indent=2) + "\n"
     files[ROOT / "deploy/helm/raftalloc/options.json"] = json.dumps(option_names(), indent=2) + "\n"
+    # A chart can read only its own files.
+    alerts = (ROOT / "deploy/prometheus/alerts.yml").read_text("utf-8")
+    header = "# Copied from deploy/prometheus by ./scripts/docs. Do not edit.\n"
+    files[ROOT / "deploy/helm/raftalloc/alerts.yml"] = header + alerts
     return files

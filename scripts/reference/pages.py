@@ -21,6 +21,7 @@ from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
+from raftalloc.telemetry.bill_metrics import BillCollector, BillSample
 from raftalloc.telemetry.gauge_tables import TRUNCATED, TRUNCATED_HELP
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.telemetry.state_gauges import TABLES
@@ -236,6 +237,7 @@ def metrics_page() -> Iterator[str]:
     )
     metrics = Metrics(replica_id="", cluster_id="", version="")
     metrics.register_gauges(lambda: sample)
+    metrics.register(BillCollector(lambda: [BillSample(("",) * 5, {"": 0}, 0, 0)]))
     rows = [
         (f"`{name}`", "gauge", code_list(group.labels), help_text)
         for group in TABLES

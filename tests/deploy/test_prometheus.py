@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import re
 import subprocess
@@ -25,7 +24,7 @@ from tools.support.waiting import STALLED_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-VARIABLES = {"$job": "raftalloc", "$__rate_interval": "1m"}
+VARIABLES = {"$job": "kubernetes-pods", "$__rate_interval": "1m"}
 
 
 class Prometheus:
@@ -60,11 +59,14 @@ def process(command, log):
 
 
 @asynccontextmanager
-async def start_prometheus(executable, directory, port, targets):
+async def start_prometheus(executable, directory, port, targets, alertmanager_port=None):
     """Run the shipped configuration, with this cluster's addresses and shorter intervals."""
     config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["rule_files"] = [str(PROMETHEUS / name) for name in config["rule_files"]]
+    alertmanagers = [f"127.0.0.1:{alertmanager_port}"] if alertmanager_port else []
+    config["alerting"]["alertmanagers"][0]["static_configs"] = [{"targets": alertmanagers}]
+    config["scrape_configs"][0]["job_name"] = VARIABLES["$job"]
     config["scrape_configs"][0]["static_configs"] = [{"targets": targets}]
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
     command = [
@@ -104,6 +106,10 @@ async def populate(manager):
     start = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 + 3600, UTC)
     await manager.reserve_resources("audit", start, "1h", {"disk": 8})
     await manager.client.fleet.drain(fleet_pb2.DrainRequest(node_id="m2"))
+    await manager.set_quota("broke", {}, budgets={"cpu": "1h/day"})
+    await manager.allocate_resources(
+        ResourceRequest(agent_id="broke", resources={"cpu": 2}, duration="1h")
+    )
     await manager.set_rate_limit("llm", requests="60/min", burst={"requests": 1})
     await manager.client.admin.snapshot()  # Retention runs after a snapshot.
 
@@ -116,8 +122,8 @@ async def send_traffic(manager):
     limiter = manager.rate_limiter("llm", agent_id="b")
     for _ in range(2):
         with suppress(RaftallocError):
-            async with limiter.acquire(timeout=0.2):
-                pass
+            async with limiter.acquire(tokens=9, timeout=0.2) as permit:
+                permit.settle(input_tokens=9)
 
 
 def interpolate(query):
@@ -125,15 +131,14 @@ def interpolate(query):
     return re.sub(r"\$\w+", lambda match: VARIABLES.get(match[0], ".*"), query)
 
 
-async def check_dashboards(prometheus, manager):
-    documents = [json.loads(path.read_text()) for path in dashboards.DIRECTORY.iterdir()]
+async def check_dashboards(prometheus, documents, make_traffic):
     targets = [
         (interpolate(target["expr"]), target["legendFormat"])
         for document in documents
         for panel in document["panels"]
         for target in panel.get("targets", ())
     ]
-    await prometheus.wait_for_data([query for query, _ in targets], lambda: send_traffic(manager))
+    await prometheus.wait_for_data([query for query, _ in targets], make_traffic)
     for query, legend in targets:
         series = await prometheus.query(query)
         names = {
@@ -158,11 +163,13 @@ async def check_alerts(prometheus, cluster):
         selector
         for rule in ALERTS.values()
         for selector in re.findall(r"(?:raftalloc_|process_)\w+(?:{.*?})?", rule["expr"])
+        if "_proxy_" not in selector  # The proxy's tests cover those.
     }
     await prometheus.wait_for_data(selectors)
     expected = (
         "QuotaExhausted",
         "BudgetExhaustionPredicted",
+        "BudgetRefusing",
         "PoolNotScaling",
         "ReservationAtRisk",
     )
@@ -192,7 +199,12 @@ def test_dashboards_and_alerts_work_on_a_real_cluster(tmp_path, program, free_po
                     endpoints=cluster.endpoints, tls=cluster.tls, timeout=STALLED_S
                 ) as manager:
                     await populate(manager)
-                    await check_dashboards(prometheus, manager)
+                    documents = [
+                        dashboards.capacity(),
+                        dashboards.tenants(),
+                        dashboards.cluster_health(),
+                    ]
+                    await check_dashboards(prometheus, documents, lambda: send_traffic(manager))
                 await check_alerts(prometheus, cluster)
 
     run(scenario(), timeout=170)

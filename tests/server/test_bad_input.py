@@ -203,7 +203,7 @@ def test_oversized_fields_are_rejected_cheaply(tmp_path, run):
     run(scenario())
 
 
-def test_exhaustion_time_of_a_huge_budget_is_clamped(tmp_path, run):
+def test_a_huge_budget_is_listed_and_never_runs_out(tmp_path, run):
     """The exact time would overflow an int64."""
 
     async def scenario():
@@ -222,6 +222,6 @@ def test_exhaustion_time_of_a_huge_budget_is_clamped(tmp_path, run):
             )
             shown = await call_rpc(transport, "Quotas/ListQuotas", quotas_pb2.ListQuotasRequest())
             used = next(each for each in shown.quotas if each.agent_type == "a")
-            assert used.budgets[0].spent_at_ms == (1 << 63) - 1
+            assert used.budgets[0].spent_at_ms == 0
 
     run(scenario())

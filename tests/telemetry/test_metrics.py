@@ -20,6 +20,7 @@ from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
 from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.service.leader.backlog import RANK_NAMES
+from raftalloc.telemetry.bill_metrics import BillCollector, BillSample
 from raftalloc.telemetry.gauge_tables import ROWS_MAX, TableCollector
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.telemetry.state_gauges import TABLES
@@ -86,6 +87,7 @@ def populated_metrics() -> Metrics:
         for each in TABLES
     ]
     metrics.register(TableCollector(tables, lambda: None, metrics.guard))
+    metrics.register(BillCollector(lambda: [BillSample(("x",) * 5, {"x": 1}, 1, 1)]))
     metrics.rpc_started()
     metrics.rpc_done("Allocator/Allocate", "OK", 0.003)
     metrics.rpc_forwarded("Allocator/Allocate")

@@ -79,6 +79,11 @@ encryption:
 prometheus:
   # Serve /metrics on the pod network, at port 7201. It has no TLS or authentication.
   enabled: false
+  # Objects for the Prometheus Operator: one scrapes the pods, and the other holds the alerts.
+  podMonitor: false
+  rules: false
+  # Labels by which your Prometheus selects those objects, such as `release: kube-prometheus-stack`.
+  labels: {}
 
 # `raftalloc kubernetes`: node discovery, pod scheduling and ResourceQuotas.
 controller:

@@ -51,7 +51,7 @@ Unpriced = dict[tuple[str, str, str, str], float]
 """Amounts by (kind or provider, model, node class or dimension, unit)."""
 
 
-class _Pricing:
+class Pricing:
     """Converts usage to currency units at one time's prices, and collects the usage without one."""
 
     def __init__(self, table: PriceTable, unpriced: Unpriced) -> None:
@@ -160,18 +160,18 @@ def analyze(
 
 def _split_by_price(
     history: History, prices: PricesSet, unpriced: Unpriced
-) -> Iterator[tuple[History, _Pricing]]:
+) -> Iterator[tuple[History, Pricing]]:
     for at_ms, part in history.split(effective_times(prices)):
         if (from_ms := part.period().from_ms) != at_ms:
             history.warn(
                 f"the prices of {format_utc(at_ms)} are applied from {format_utc(from_ms)}: "
                 "finer data is no longer kept"
             )
-        yield part, _Pricing(PriceTable(prices, at_ms), unpriced)
+        yield part, Pricing(PriceTable(prices, at_ms), unpriced)
 
 
 def _price_fleet(
-    history: History, parts: Iterable[tuple[History, _Pricing]], prices: PricesSet
+    history: History, parts: Iterable[tuple[History, Pricing]], prices: PricesSet
 ) -> dict[str, dict[str, float]]:
     """Return the cost of `_FLEET_MEASURES` by kind, and warn of prices that do not fit the fleet."""
     costs: dict[str, dict[str, float]] = {name: defaultdict(float) for name in _FLEET_MEASURES}
@@ -205,7 +205,7 @@ def _price_fleet(
 
 def _price_groups(
     history: History,
-    pricing: _Pricing,
+    pricing: Pricing,
     request: analytics_pb2.CostRequest,
     bills: dict[BillKey, Bill],
 ) -> dict[str, analytics_pb2.GroupCost]:
@@ -261,7 +261,7 @@ def _rank_groups(groups: Mapping[str, analytics_pb2.GroupCost]) -> list[analytic
 
 
 def _usage_savings(
-    history: History, parts: Iterable[tuple[History, _Pricing]]
+    history: History, parts: Iterable[tuple[History, Pricing]]
 ) -> Iterator[analytics_pb2.Saving]:
     measures = ("reported_requested", "reserved", "lost_work", "allocated")
     reported_hours: dict[tuple[str, str], float] = defaultdict(float)

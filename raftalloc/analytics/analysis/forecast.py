@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
-from raftalloc.analytics.analysis.capacity import DEFAULT_HORIZON_MS, CapacityModel, hourly_means
+from raftalloc.analytics.analysis.capacity import DEFAULT_HORIZON_MS, CapacityModel
 from raftalloc.analytics.analysis.forecaster import (
     BACKTEST_MIN,
     HISTORY_MIN,
@@ -18,6 +18,8 @@ from raftalloc.analytics.analysis.forecaster import (
     Forecaster,
 )
 from raftalloc.analytics.analysis.history import History, View, unit_hours
+from raftalloc.analytics.analysis.projection import BudgetBalance, project
+from raftalloc.analytics.analysis.spending import read_patterns, read_recent_calls
 from raftalloc.analytics.analysis.wording import describe_cause
 from raftalloc.analytics.rollups.capacity.causes import FLEET_CAUSES, QUOTA_CAUSES
 from raftalloc.analytics.rollups.capacity.inventory import ANY, Series, series_of
@@ -25,11 +27,11 @@ from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.blockers import QUOTA
+from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import (
     PERIOD_NAMES,
     ROLLING,
-    ROLLING_STEPS,
     budget_unit,
     is_billed_kind,
 )
@@ -40,37 +42,7 @@ POOLS_MAX: Final = 24
 """The forecasts by pool and GPU model: those that are short, and then the fullest."""
 HORIZON_MS_MAX: Final = 90 * DAY_MS
 BUDGETS_MAX: Final = 1_000
-FORECAST_BUDGETS_MAX: Final = 20
-"""The most depleted budgets get a forecast. The others are projected at their current rate."""
-_ROLLING_STEPS_MAX: Final = 5_000
-
-
-class BudgetBalance(NamedTuple):
-    """A budget's account. Amounts are canonical unit-milliseconds.
-
-    Attributes:
-        past_steps: The spending in earlier steps of a rolling window, oldest first.
-        spent: The spending in the current period or step.
-        rate: The canonical units in use.
-        ends_ms: The end of the current period or step.
-        step_ms: The length of a rolling step.
-        call_rate: The mean rate at which API calls have spent it in this period or step.
-    """
-
-    quota: str
-    kind: str
-    period: int
-    total: float
-    past_steps: Sequence[float]
-    spent: float
-    rate: float
-    ends_ms: int
-    step_ms: int
-    call_rate: float = 0.0
-
-    @property
-    def left(self) -> float:
-        return self.total - sum(self.past_steps) - self.spent
+_NO_PRICES: Final = PricesSet((), (), "")
 
 
 def analyze(
@@ -79,6 +51,7 @@ def analyze(
     request: analytics_pb2.ForecastRequest,
     limits: Mapping[str, int],
     budgets: Sequence[BudgetBalance],
+    prices: PricesSet = _NO_PRICES,
 ) -> analytics_pb2.ForecastResponse:
     """Forecast against the fleet in service, or against the `limits` of the view's quota."""
     model = CapacityModel.for_forecast(reader, view)
@@ -98,7 +71,7 @@ def analyze(
         parts = []
         demand = {Series(kind, pool): each for kind, each in model.hourly_tenant_demand().items()}
 
-    def project(series: Series) -> analytics_pb2.KindForecast:
+    def forecast_one(series: Series) -> analytics_pb2.KindForecast:
         reader.check_deadline()
         scale = unit_scale(series.kind)
         capacity = capacities[series] / scale if series in capacities else None
@@ -117,16 +90,17 @@ def analyze(
         )
         known.difference_update(models)
     kinds = [
-        project(Series(kind, pool)) for kind in ([request.kind] if request.kind else sorted(known))
+        forecast_one(Series(kind, pool))
+        for kind in ([request.kind] if request.kind else sorted(known))
     ]
-    if not kinds:
+    if not (kinds or budgets):
         history.warn(_too_short(0))
     return analytics_pb2.ForecastResponse(
         start_ms=start_ms,
         step_ms=HOUR_MS,
         kinds=kinds,
-        pools=list(map(project, parts)),
-        budgets=list(_forecast_budgets(history, budgets, hours)),
+        pools=list(map(forecast_one, parts)),
+        budgets=list(_forecast_budgets(history, budgets, prices)),
         period=history.period(),
         warnings=history.warnings(),
     )
@@ -237,26 +211,16 @@ def _first_excess_ms(values: Floats, capacity: float, start_ms: int) -> int:
 
 
 def _forecast_budgets(
-    history: History, budgets: Sequence[BudgetBalance], hours: int
+    history: History, budgets: Sequence[BudgetBalance], prices: PricesSet
 ) -> Iterator[analytics_pb2.BudgetForecast]:
-    """Project each budget until it renews, or over the horizon if it is rolling."""
     if len(budgets) > BUDGETS_MAX:
         history.warn(f"only the {BUDGETS_MAX} most depleted of {len(budgets)} budgets are listed")
     ranked = sorted(budgets, key=lambda each: (each.left / max(each.total, 1), each.quota))
-    for rank, budget in enumerate(ranked[:BUDGETS_MAX]):
-        is_rolling = budget.period == ROLLING
-        count = hours if is_rolling else (budget.ends_ms - history.until_ms) // HOUR_MS + 1
-        mean = upper = np.full(count, float(budget.rate))
-        used = np.zeros(0)
-        if rank < FORECAST_BUDGETS_MAX and not is_billed_kind(budget.kind):
-            subtree = history.under(budget.quota)
-            used = hourly_means(subtree, ("allocated",), budget.kind).get(budget.kind, used)
-        if has_forecast := len(used) >= HISTORY_MIN:
-            forecast = Forecaster(used).forecast(count)
-            mean = forecast.mean
-            upper = forecast.upper
-        mean = mean + budget.call_rate
-        upper = upper + budget.call_rate
+    listed = ranked[:BUDGETS_MAX]
+    patterns = read_patterns(history.reader, listed, prices)
+    recent_calls = read_recent_calls(history.reader, listed, prices)
+    for budget, pattern, calls in zip(listed, patterns, recent_calls, strict=True):
+        projection = project(budget, pattern, calls, history.now_ms)
         yield analytics_pb2.BudgetForecast(
             quota=budget.quota,
             kind=budget.kind,
@@ -264,10 +228,10 @@ def _forecast_budgets(
             unit=base_kind(budget.kind) if is_billed_kind(budget.kind) else "",
             budget_hours=_budget_amount(budget.kind, budget.total),
             left_hours=_budget_amount(budget.kind, max(0, budget.left)),
-            renews_ms=0 if is_rolling else budget.ends_ms,
-            exhausted_ms=exhaustion_ms(budget, mean, history.now_ms),
-            earliest_exhausted_ms=exhaustion_ms(budget, upper, history.now_ms),
-            basis="forecast" if has_forecast else "current rate",
+            renews_ms=0 if budget.period == ROLLING else budget.ends_ms,
+            exhausted_ms=projection.exhausted_ms,
+            earliest_exhausted_ms=projection.earliest_ms,
+            basis="forecast" if pattern else "current rate",
         )
 
 
@@ -275,26 +239,3 @@ def _budget_amount(kind: str, unit_ms: float) -> float:
     return (
         unit_ms / 1000 / budget_unit(kind)[0] if is_billed_kind(kind) else unit_hours(kind, unit_ms)
     )
-
-
-def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
-    """Return when the balance reaches zero, or 0. `rates` are hourly, from the current hour."""
-    if budget.left <= 0:
-        return now_ms
-    times = np.maximum((now_ms // HOUR_MS + np.arange(len(rates) + 1)) * HOUR_MS, now_ms)
-    spent = budget.total - budget.left + np.concatenate([[0], np.cumsum(rates * np.diff(times))])
-    ends = np.array([budget.ends_ms])
-    refunds = np.zeros(1)
-    if budget.period == ROLLING:
-        # The end of each step refunds the spending of the oldest step in the window.
-        count = min(_ROLLING_STEPS_MAX, max(0, (times[-1] - budget.ends_ms) // budget.step_ms) + 2)
-        ends = budget.ends_ms + np.arange(count) * budget.step_ms
-        padding = [0.0] * (ROLLING_STEPS + 1 - len(budget.past_steps))
-        past = np.cumsum([*padding, *budget.past_steps])
-        refunds = np.concatenate([past, np.interp(ends, times, spent)])[:count]
-    exhausted = np.flatnonzero(np.interp(ends, times, spent) >= budget.total + refunds)
-    if not len(exhausted):
-        return 0
-    limit = budget.total + refunds[exhausted[0]]
-    hour = min(int(np.searchsorted(spent, limit)), len(rates)) - 1
-    return round(float(times[hour] + (limit - spent[hour]) / rates[hour]))

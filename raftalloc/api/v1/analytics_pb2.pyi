@@ -835,9 +835,9 @@ class BudgetForecast(_message.Message):
     renews_ms: _builtins.int
     """The time of renewal, or 0 for a rolling budget."""
     exhausted_ms: _builtins.int
-    """The time when the balance reaches zero, or 0 if it lasts until renewal or the horizon."""
+    """The time when the balance reaches zero, or 0 if it lasts until renewal, or 90 days if rolling."""
     earliest_exhausted_ms: _builtins.int
-    """The same for spending at the upper bound of the interval."""
+    """The same if every day is a heavy one."""
     basis: _builtins.str
     """`forecast`, or `current rate` if the history is too short."""
     unit: _builtins.str

@@ -763,6 +763,7 @@ class BudgetUsage(_message.Message):
     SPENT_AT_MS_FIELD_NUMBER: _builtins.int
     COMMITTED_UNIT_S_FIELD_NUMBER: _builtins.int
     WORKFLOW_FIELD_NUMBER: _builtins.int
+    REFUSED_MS_FIELD_NUMBER: _builtins.int
     spent_unit_s: _builtins.int
     """The amount spent in this period, in unit-seconds."""
     left_unit_s: _builtins.int
@@ -772,8 +773,8 @@ class BudgetUsage(_message.Message):
     restored.
     """
     spent_at_ms: _builtins.int
-    """The time at which the budget will be exhausted at current usage, or 0 if not within this
-    period.
+    """The projected time of exhaustion, as in the forecast, or 0 if not within this period. A workflow
+    budget, and any budget in a past state, is projected from its live allocations.
     """
     committed_unit_s: _builtins.int
     """The part of the balance that live allocations with a duration will spend, which new requests
@@ -782,6 +783,10 @@ class BudgetUsage(_message.Message):
     """
     workflow: _builtins.str
     """For a workflow budget, the workflow, or `(none)`."""
+    refused_ms: _builtins.int
+    """The time when a quota's budget last refused a request or call. It is 0 if that was before the
+    budget was renewed or changed, or before the answering replica started.
+    """
     @_builtins.property
     def budget(self) -> Global___Budget: ...
     def __init__(
@@ -794,10 +799,11 @@ class BudgetUsage(_message.Message):
         spent_at_ms: _builtins.int = ...,
         committed_unit_s: _builtins.int = ...,
         workflow: _builtins.str = ...,
+        refused_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "left_unit_s", b"left_unit_s", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "left_unit_s", b"left_unit_s", "refused_ms", b"refused_ms", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1286,8 +1292,9 @@ class ListQuotasResponse(_message.Message):
 
     @_builtins.property
     def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
-        """With `workflow_id`, the quotas above a scoped caller's. Each has only its name, its parent,
-        `allowance.workflow_budgets`, and the balances of the listed tenants in `workflow_budgets`.
+        """The quotas above a scoped caller's that have a budget, or all of them with `workflow_id`. Each
+        has only its name, its parent, `budgets`, `allowance.workflow_budgets`, and the balances of the
+        listed tenants in `workflow_budgets`.
         """
 
     def __init__(

@@ -590,6 +590,7 @@ def ancestor_to_proto(
         agent_type=record.name,
         parent=record.parent,
         allowance=quota_spec_to_proto(QuotaSpec(workflow_budgets=record.spec.workflow_budgets)),
+        budgets=map(_budget_use_to_proto, record.budgets),
         workflow_budgets=map(_budget_use_to_proto, balances),
     )
 

@@ -6,31 +6,27 @@ analysis itself runs in the rollup worker (`worker/analysis_tasks.py`), confined
 
 from __future__ import annotations
 
-from copy import copy
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.message import Message
 
 from raftalloc.analytics.analysis import bottlenecks, cost, forecast, trends
-from raftalloc.analytics.analysis.forecast import BudgetBalance
 from raftalloc.analytics.analysis.history import UNKNOWN_LEVEL, View
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core import work
 from raftalloc.core.model import rejections
-from raftalloc.core.model.periods import step_ms
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import costs
+from raftalloc.server.servicers.spending import budget_balances
 from raftalloc.server.status import rejection_to_error
 from raftalloc.values.kinds import check_registered
 from raftalloc.values.zones import parse_zone
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raftalloc.core.access.scope import Scope
     from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
@@ -91,10 +87,14 @@ class AnalyticsServicer:
         if view.level == UNKNOWN_LEVEL:
             raise _unknown_quota(view)
         now_ms = max(state.now_ms, self._clock.now_ms())
+        top = state.quotas.row(view.quota or ROOT)
+        rows = [
+            row
+            for row in work.counted(state.budgets.by_row, 5)
+            if state.quotas.in_subtree(row, top) and scope.covers(state, state.quotas.names[row])
+        ]
         budgets = [
-            each
-            for each in _budget_balances(state, scope, view, now_ms)
-            if request.kind in ("", each.kind)
+            each for each in budget_balances(state, rows, now_ms) if request.kind in ("", each.kind)
         ]
         return await self._analyze(
             "forecast",
@@ -103,6 +103,7 @@ class AnalyticsServicer:
             call,
             _limits(state, view),
             budgets,
+            costs.prices_to_proto(state.prices).SerializeToString(),
         )
 
     async def Cost(
@@ -186,29 +187,3 @@ def _limits(state: State, view: View) -> dict[str, int]:
         return {}
     limits = state.quotas.effective_limits(state.quotas.row(view.quota))
     return {state.kinds.names[column]: amount for column, amount in limits.items()}
-
-
-def _budget_balances(
-    state: State, scope: Scope, view: View, now_ms: int
-) -> Iterator[BudgetBalance]:
-    quotas = state.quotas
-    top = quotas.row(view.quota or ROOT)
-    for row, accounts in work.counted(state.budgets.by_row.items(), 20):
-        if not (quotas.in_subtree(row, top) and scope.covers(state, quotas.names[row])):
-            continue
-        for account in map(copy, accounts):
-            if account.ends_ms <= now_ms:  # An idle account is not renewed until it is used.
-                account.renew(now_ms)
-            budget = account.budget
-            yield BudgetBalance(
-                quotas.names[row],
-                budget.kind,
-                budget.period,
-                total=float(budget.total_unit_ms),
-                past_steps=[float(each) for each in account.past_steps],
-                spent=float(account.spent_at(now_ms) - sum(account.past_steps)),
-                rate=float(account.rate),
-                call_rate=account.calls / max(now_ms - account.calls_since_ms, MINUTE_MS),
-                ends_ms=account.ends_ms,
-                step_ms=step_ms(budget.length_ms),
-            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.historical import HistoricalReads
+    from raftalloc.server.servicers.spending import SpendingMonitor
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
 
@@ -51,10 +53,12 @@ class QuotasServicer:
         writer: Writer,
         historical: HistoricalReads | None = None,
         defaults: quotas_pb2.Allowance | None = None,
+        spending: SpendingMonitor | None = None,
     ) -> None:
-        """Create the servicer. `historical` is None inside the query worker."""
+        """Create the servicer. `historical` and `spending` are None inside the query worker."""
         self._engine = engine
         self._historical = historical
+        self._spending = spending
         self._defaults = defaults if defaults and defaults.ByteSize() else None
         writer.add_handlers(self, "Quotas")
 
@@ -65,14 +69,30 @@ class QuotasServicer:
         quota = views.quota(self._engine.state, name)
         if quota is None or not call.scope.covers(self._engine.state, name):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
-        return quotas_pb2.GetQuotaUsageResponse(
+        response = quotas_pb2.GetQuotaUsageResponse(
             quota=quotas.usage_to_proto(quota), defaults=self._defaults, index=self._engine.index
         )
+        await self._add_outlook([response.quota], call)
+        return response
 
     async def ListQuotas(
         self, request: quotas_pb2.ListQuotasRequest, call: Call
     ) -> quotas_pb2.ListQuotasResponse:
         """List all quotas or one subtree, optionally with implicit quotas and agents."""
+        response = await self._list(request, call)
+        await self._add_outlook([*response.quotas, *response.ancestors], call)
+        return response
+
+    async def _add_outlook(self, listed: Sequence[quotas_pb2.QuotaUsage], call: Call) -> None:
+        budgeted = [each for each in listed if each.budgets]
+        if self._spending is not None and budgeted:
+            rows = [self._engine.state.quotas.row(each.agent_type) for each in budgeted]
+            await self._spending.refresh_projections(rows, (call.timeout_seconds or inf) / 2)
+            self._spending.annotate(budgeted)
+
+    async def _list(
+        self, request: quotas_pb2.ListQuotasRequest, call: Call
+    ) -> quotas_pb2.ListQuotasResponse:
         state = self._engine.state
         under = validation.optional_name("under", request.under)
         if self._historical is not None and _is_expensive(state, request):
@@ -113,20 +133,21 @@ class QuotasServicer:
             waiting_counts={
                 each.name: waiting[each.name] for each in records if waiting[each.name]
             },
-            ancestors=_list_ancestors(view, records, workflow_id) if view and workflow_id else (),
+            ancestors=_list_ancestors(view, records, workflow_id) if view else (),
         )
 
 
 def _list_ancestors(
     view: TenantView, listed: Sequence[Quota], workflow_id: str
 ) -> Iterator[quotas_pb2.QuotaUsage]:
-    """Yield the hidden quotas above the listed ones, whose workflow budgets apply to them too."""
+    """Yield the hidden quotas above the listed ones, whose budgets apply to them too."""
     state = view.state
     own = {qualify_workflow(workflow_id, each.name) for each in listed}
     for name in dict.fromkeys(name for each in listed for name in state.tenant_names(each.name)):
         if not view.sees_quota(name) and (record := views.quota(state, name)):
-            balances = views.workflow_budgets(state, name, workflow_id)
-            yield quotas.ancestor_to_proto(record, (b for b in balances if b.workflow in own))
+            balances = views.workflow_budgets(state, name, workflow_id) if workflow_id else ()
+            if workflow_id or record.budgets:
+                yield quotas.ancestor_to_proto(record, (b for b in balances if b.workflow in own))
 
 
 def _list_agents(state: State, listed: Sequence[Quota]) -> tuple[list[AgentUsage], int]:

@@ -23,6 +23,7 @@ from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.wal.journal import check_log
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.server.leadership import Leadership
+from raftalloc.server.servicers.spending import SpendingMonitor
 from raftalloc.server.wiring.audit import Audit, open_audit
 from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
 from raftalloc.server.wiring.context import BuildContext
@@ -105,6 +106,7 @@ class Components:
     history: HistoryKeeper
     space: SpaceGuard
     rollups: RollupFollower
+    spending: SpendingMonitor
     estimates: LiveEstimator
     digests: DivergenceDetector
     gossip: Gossip
@@ -211,6 +213,10 @@ class ComponentBuilder(BuildContext):
         past_states = self._build_past_states(directory, engine, cluster_clock)
         history = self._build_history(engine, store, retention, past_states, consensus)
         space = self._build_space_guard(directory, engine, retention, consensus, gossip)
+        spending = SpendingMonitor(
+            engine=engine, follower=rollups, history=history, clock=cluster_clock
+        )
+        self.exit_stack.push_async_callback(spending.close)
         if engine.expects_batches:
             await KERNEL_LOADER.wait(self.ports.clock)
         await consensus.start()
@@ -233,6 +239,7 @@ class ComponentBuilder(BuildContext):
             history=history,
             space=space,
             rollups=rollups,
+            spending=spending,
             estimates=self._build_estimates(engine, past_states, rollups, cluster_clock),
             digests=gossip.digests,
             gossip=gossip,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft.membership import voter_ids
+from raftalloc.telemetry.bill_metrics import BillCollector
 from raftalloc.telemetry.gauge_tables import TableCollector
 from raftalloc.telemetry.state_gauges import TABLES, Scrape
 
@@ -31,6 +32,8 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
         return Scrape(
             state,
             now_ms=max(components.clock.now_ms(), state.now_ms),
+            exhaustion_ms=components.spending.exhaustion_ms,
+            refused_ms=components.spending.refused_ms,
             directory=directory,
             voters=len(voters),
             voters_active=len(voters - inactive) if consensus.is_leader else None,
@@ -44,3 +47,4 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
         )
 
     metrics.register(TableCollector(TABLES, sample, metrics.guard))
+    metrics.register(BillCollector(lambda: components.spending.bills))

@@ -109,6 +109,7 @@ class RunningReplica:
         self._ticker = components.ticker
         self._watches = components.watches
         self._rollups = components.rollups
+        self._spending = components.spending
         self._gossip = components.gossip
         self._digests = components.digests
         self._quarantine = components.quarantine
@@ -169,6 +170,15 @@ class RunningReplica:
             if self.unhealthy_reason():
                 raise ReplicaFailed(self.unhealthy_reason()) from self.failure
             await self._clock.sleep(LEAD_POLL_SECONDS)
+
+    async def scrape(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
+
+        async def render() -> bytes:
+            await self._spending.refresh_for_scrape()
+            return self.metrics.render()
+
+        return await self.gate.run(render)
 
     def sample(self) -> GaugeSample:
         """Collect the current gauge values in O(nodes x kinds)."""
@@ -427,7 +437,11 @@ def _build_servicers(
             api_rate_limit=config.api_rate_limit if config.throttling else "",
         ),
         "Quotas": QuotasServicer(
-            engine=engine, writer=writer, historical=historical, defaults=quota_defaults(config)
+            engine=engine,
+            writer=writer,
+            historical=historical,
+            defaults=quota_defaults(config),
+            spending=components.spending,
         ),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
         "Events": EventsServicer(

@@ -5,11 +5,20 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.analytics.analysis import bottlenecks, cost, efficiency, forecast, trends
+from raftalloc.analytics.analysis import (
+    bottlenecks,
+    cost,
+    efficiency,
+    forecast,
+    invoices,
+    spending,
+    trends,
+)
 from raftalloc.analytics.analysis.history import View, locate_quota
+from raftalloc.analytics.analysis.projection import BudgetBalance
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.server.convert.costs import parse_price_list
-from raftalloc.values.zones import day_starts, month_bounds
+from raftalloc.values.zones import day_starts, month_bounds, month_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,6 +39,36 @@ def analyze(
     return _dispatch(reader, name, located, request, inputs).SerializeToString()
 
 
+def patterns(reader: Reader, *inputs: Any) -> object:
+    return spending.read_patterns(reader, *_budgets(*inputs))
+
+
+def recent_calls(reader: Reader, *inputs: Any) -> object:
+    return spending.read_recent_calls(reader, *_budgets(*inputs))
+
+
+def bills(reader: Reader, price_list: bytes) -> object:
+    """Return the fields of a `BillSample` for each line of this month's bill and the last one's."""
+    prices = _prices(price_list)
+    zone = prices.timezone or "UTC"
+    samples = []
+    for month in ("last", "this"):
+        from_ms, until_ms = month_bounds(month, zone, reader.now_ms)
+        for key, line in invoices.read_month(reader, max(0, from_ms), until_ms, prices).items():
+            labels = (month_name(from_ms, zone), *key)
+            usage = line.usage - line.estimated_usage
+            samples.append((labels, usage, line.cost - line.estimated_cost, line.estimated_cost))
+    return samples
+
+
+def _prices(data: bytes) -> PricesSet:
+    return parse_price_list(analytics_pb2.PriceList.FromString(data))
+
+
+def _budgets(budgets: Sequence[Any], prices: bytes) -> tuple[list[BudgetBalance], PricesSet]:
+    return [BudgetBalance(*each) for each in budgets], _prices(prices)
+
+
 def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequence[Any]) -> Message:
     match name:
         case "trends":
@@ -43,13 +82,13 @@ def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequen
                 reader, view, analytics_pb2.BottlenecksRequest.FromString(data)
             )
         case "forecast":
-            capacities, budgets = inputs
-            balances = [forecast.BudgetBalance(*each) for each in budgets]
+            capacities, budgets, prices = inputs
             request = analytics_pb2.ForecastRequest.FromString(data)
-            return forecast.analyze(reader, view, request, capacities, balances)
+            return forecast.analyze(reader, view, request, capacities, *_budgets(budgets, prices))
         case "cost":
-            prices = parse_price_list(analytics_pb2.PriceList.FromString(*inputs))
-            return _price(reader, view, analytics_pb2.CostRequest.FromString(data), prices)
+            return _price(
+                reader, view, analytics_pb2.CostRequest.FromString(data), _prices(*inputs)
+            )
         case _:
             raise AssertionError(name)
 

@@ -15,7 +15,7 @@ from raftalloc.analytics.rollups.report import build_report
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
 from raftalloc.server.convert import reports
 from raftalloc.server.convert.rollups import parse_query, result_to_proto
-from raftalloc.server.worker.analysis_tasks import analyze
+from raftalloc.server.worker.analysis_tasks import analyze, bills, patterns, recent_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -58,4 +58,7 @@ TASKS: Final[Mapping[str, Callable[..., object]]] = {
     "history": _history,
     "recent_work": lambda reader: read_recent_work(reader).pack(),
     "analyze": analyze,
+    "patterns": patterns,
+    "recent_calls": recent_calls,
+    "bills": bills,
 }

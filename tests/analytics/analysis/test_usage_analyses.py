@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from raftalloc.analytics.analysis import cost, efficiency, forecast, trends
-from raftalloc.analytics.analysis.forecast import BudgetBalance, exhaustion_ms
 from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.analysis.projection import BudgetBalance, exhaustion_ms
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.client.model.prices import build_price_list
 from raftalloc.core.codec.entries import decode_state, encode_state

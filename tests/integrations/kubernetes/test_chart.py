@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from raftalloc.config import load_config
+from tests.deploy.shipped_files import RULES
 from tests.integrations.kubernetes.chart import CHART, helm_template, render
 from tools.support.kubernetes.plane import eventually
 
@@ -211,3 +212,25 @@ def test_the_chart_has_the_version_of_the_package_and_documents_its_values():
 def test_only_a_new_installation_gets_the_larger_backup_claim(arguments, size):
     (claim,) = (item for item in render(*arguments) if item["kind"] == "PersistentVolumeClaim")
     assert claim["spec"]["resources"]["requests"]["storage"] == size
+
+
+def test_the_operators_objects_scrape_every_metrics_port_and_hold_the_shipped_alerts(program):
+    program("helm")
+    prometheus = {"enabled": True, "podMonitor": True, "rules": True, "labels": {"release": "1"}}
+    objects = render(values=EVERYTHING | {"prometheus": prometheus})
+    by_kind = {each["kind"]: each for each in objects}
+    assert by_kind["PrometheusRule"]["spec"] == RULES
+    monitor = by_kind["PodMonitor"]
+    assert monitor["metadata"]["labels"]["release"] == "1"
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    pods = [each["spec"]["template"] for each in objects if "template" in each.get("spec", {})]
+    scraped = {
+        pod["metadata"]["labels"]["app.kubernetes.io/component"]
+        for pod in pods
+        for port in pod["spec"]["containers"][0].get("ports", ())
+        if port["name"] == endpoint["port"]
+        and monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    }
+    assert scraped == {"replica", "controller", "proxy"}
+    refused = helm_template(values={"prometheus": {"podMonitor": True}})
+    assert "set prometheus.enabled" in refused.stderr

@@ -1,0 +1,206 @@
+"""Project when a budget runs out. `quota show`, the forecast, the UI and the metric all use this.
+
+Spending repeats its mean week, or its mean day while the history is shorter. Means are used because
+a balance depends on sums, and the median of sparse calls is 0. Present spending overrides the
+pattern when it is far above the busiest recent hour. Rates are in canonical units.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.analytics.analysis.forecaster import DAY, WEEK, Floats, Ints
+from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
+from raftalloc.core.model.periods import ROLLING, ROLLING_STEPS, step_ms
+
+if TYPE_CHECKING:
+    from raftalloc.core.state.quotas.accounts import Account
+
+ROLLING_HOURS: Final = 90 * DAY
+"""How far a rolling budget is projected."""
+_ROLLING_STEPS_MAX: Final = 5_000
+_SURGE: Final = 2
+"""Spending above this multiple of the busiest hour is expected to continue."""
+_LEVEL_SHIFT: Final = 1.5
+_SHIFT_HOURS: Final = 3 * DAY
+"""These last hours set the level if they differ from the pattern by `_LEVEL_SHIFT`. Otherwise the last week does."""
+_FADE_HOURS: Final = 4
+"""The time constant with which allocations beyond the pattern are expected to end."""
+
+
+class BudgetBalance(NamedTuple):
+    """A budget's account. Amounts are canonical unit-milliseconds.
+
+    Attributes:
+        past_steps: The spending in earlier steps of a rolling window, oldest first.
+        spent: The spending in the current period or step.
+        rate: The canonical units in use.
+        ends_ms: The end of the current period or step.
+        step_ms: The length of a rolling step.
+        call_rate: The mean rate at which API calls have spent it in this period or step.
+        providers: For a budget of requests, the providers whose calls spend it.
+    """
+
+    quota: str
+    kind: str
+    period: int
+    total: float
+    past_steps: Sequence[float]
+    spent: float
+    rate: float
+    ends_ms: int
+    step_ms: int
+    call_rate: float = 0.0
+    providers: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, quota: str, account: Account, now_ms: int) -> BudgetBalance:
+        if account.ends_ms <= now_ms:  # An idle account is not renewed until it is used.
+            account = copy(account)
+            account.renew(now_ms)
+        budget = account.budget
+        return cls(
+            quota,
+            budget.kind,
+            budget.period,
+            total=float(budget.total_unit_ms),
+            past_steps=[float(each) for each in account.past_steps],
+            spent=float(account.spent_at(now_ms) - sum(account.past_steps)),
+            rate=float(account.rate),
+            ends_ms=account.ends_ms,
+            step_ms=step_ms(budget.length_ms),
+            call_rate=account.calls / max(now_ms - account.calls_since_ms, MINUTE_MS),
+        )
+
+    @property
+    def left(self) -> float:
+        return self.total - sum(self.past_steps) - self.spent
+
+
+class Pattern(NamedTuple):
+    """The usual spending of a quota on one kind.
+
+    Attributes:
+        rates: The mean rate in each hour of a day or week, from `start_ms`.
+        growth: The rate's increase per hour.
+        upper: The ratio of a heavy day to the expected one.
+        busiest: The highest hourly rate in the week before the last day.
+    """
+
+    start_ms: int
+    rates: Sequence[float]
+    growth: float
+    upper: float
+    busiest: float
+
+
+class RecentCalls(NamedTuple):
+    """The mean rates at which calls spent a budget in the last five minutes and the last hour."""
+
+    minutes: float = 0.0
+    hour: float = 0.0
+
+
+class Projection(NamedTuple):
+    """The expected time of exhaustion, and that for heavy spending. Each is 0 if the budget lasts."""
+
+    exhausted_ms: int
+    earliest_ms: int
+
+
+def fit_pattern(hourly: Floats, end_ms: int) -> Pattern | None:
+    """Fit the hourly rates that end at `end_ms`. Return None if they began less than a day before."""
+    hourly = np.trim_zeros(hourly, "f")
+    if len(hourly) < DAY:
+        return None
+    growth = _steady_growth(_daily(hourly))
+    level = hourly - growth * np.arange(-len(hourly), 0)
+    rates, upper = _fit_level(level)
+    earlier = hourly[-WEEK - DAY : -DAY] if len(hourly) >= 2 * DAY else hourly[:-1]
+    return Pattern(end_ms, rates.tolist(), growth, upper, float(earlier.max()))
+
+
+def _fit_level(hourly: Floats) -> tuple[Floats, float]:
+    """Return the mean day or week, scaled to the latest days, and the ratio of a heavy day to it."""
+    cycle = WEEK if len(hourly) >= WEEK else DAY
+    slots = np.arange(-len(hourly), 0) % cycle
+    if len(hourly) >= cycle + _SHIFT_HOURS:
+        before = _mean_by_slot(hourly[:-_SHIFT_HOURS], slots[:-_SHIFT_HOURS])
+        expected = before[slots[-_SHIFT_HOURS:]].mean()
+        if expected > before.mean() / 4 > 0:  # Days that are usually idle say little.
+            shift = hourly[-_SHIFT_HOURS:].mean() / expected
+            if not 1 / _LEVEL_SHIFT < shift < _LEVEL_SHIFT:
+                return before * shift, 1.0
+    rates = _mean_by_slot(hourly, slots)
+    if rates.sum() <= 0:
+        return rates, 1.0
+    actual_days = _daily(hourly)
+    expected_days = _daily(rates[slots])
+    is_busy = expected_days > expected_days.mean() / 2
+    upper = np.quantile(actual_days[is_busy] / expected_days[is_busy], 0.9) if any(is_busy) else 1
+    return rates * (hourly[-WEEK:].sum() / rates[slots[-WEEK:]].sum()), max(1.0, float(upper))
+
+
+def _mean_by_slot(hourly: Floats, slots: Ints) -> Floats:
+    means: Floats = np.bincount(slots, hourly) / np.bincount(slots)
+    return means
+
+
+def _daily(hourly: Floats) -> Floats:
+    """Return the means of the whole days that end with the last hour."""
+    means: Floats = hourly[len(hourly) % DAY :].reshape(-1, DAY).mean(axis=1)
+    return means
+
+
+def _steady_growth(days: Floats) -> float:
+    """Return the growth per hour if every day shows about the same. A step or noise is not a trend."""
+    lag = 7 if len(days) >= 10 else 1
+    changes = (days[lag:] - days[:-lag]) / (lag * DAY)
+    is_steady = len(changes) >= 3 and changes.std() < changes.mean() / 4
+    return float(changes.mean()) if is_steady else 0.0
+
+
+def project(
+    budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int
+) -> Projection:
+    """Project a budget until it renews. Without a pattern, the current rate continues."""
+    count = ROLLING_HOURS if budget.period == ROLLING else (budget.ends_ms - now_ms) // HOUR_MS + 2
+    if pattern is None:
+        at_ms = exhaustion_ms(budget, np.full(count, budget.rate + budget.call_rate), now_ms)
+        return Projection(at_ms, at_ms)
+    ahead = np.arange(count)
+    hours = ahead + (now_ms - pattern.start_ms) // HOUR_MS
+    rates = np.maximum(np.take(pattern.rates, hours, mode="wrap") + pattern.growth * hours, 0)
+    rates += max(0, budget.rate - rates[0]) * np.exp(-ahead / _FADE_HOURS)
+    upper = rates * pattern.upper
+    if budget.rate + calls.hour > _SURGE * pattern.busiest:
+        rates = np.maximum(rates, budget.rate + calls.minutes)
+        upper = np.maximum(upper, budget.rate + max(calls))
+    return Projection(exhaustion_ms(budget, rates, now_ms), exhaustion_ms(budget, upper, now_ms))
+
+
+def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
+    """Return when the balance reaches zero, or 0. `rates` are hourly, from the current hour."""
+    if budget.left <= 0:
+        return now_ms
+    times = np.maximum((now_ms // HOUR_MS + np.arange(len(rates) + 1)) * HOUR_MS, now_ms)
+    spent = budget.total - budget.left + np.concatenate([[0], np.cumsum(rates * np.diff(times))])
+    ends = np.array([budget.ends_ms])
+    refunds = np.zeros(1)
+    if budget.period == ROLLING:
+        # The end of each step refunds the spending of the oldest step in the window.
+        count = min(_ROLLING_STEPS_MAX, max(0, (times[-1] - budget.ends_ms) // budget.step_ms) + 2)
+        ends = budget.ends_ms + np.arange(count) * budget.step_ms
+        padding = [0.0] * (ROLLING_STEPS + 1 - len(budget.past_steps))
+        past = np.cumsum([*padding, *budget.past_steps])
+        refunds = np.concatenate([past, np.interp(ends, times, spent)])[:count]
+    exhausted = np.flatnonzero(np.interp(ends, times, spent) >= budget.total + refunds)
+    if not len(exhausted):
+        return 0
+    limit = budget.total + refunds[exhausted[0]]
+    hour = min(int(np.searchsorted(spent, limit)), len(rates)) - 1
+    return round(float(times[hour] + (limit - spent[hour]) / rates[hour]))

@@ -1,0 +1,119 @@
+"""A budget's projected end is compared with the time at which the core really refuses work."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from raftalloc.analytics.analysis import forecast
+from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.analysis.projection import BudgetBalance, RecentCalls, fit_pattern, project
+from raftalloc.api.v1.analytics_pb2 import ForecastRequest
+from raftalloc.core.model import periods
+from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit, SettlePermit
+from raftalloc.server.servicers.spending import budget_balances
+from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
+from tests.core.support.budgets import set_prices, set_quota
+from tests.core.support.commands import allocate, node
+from tests.core.throttle.harness import NAME, caller, cost, rate
+
+HOUR_MS = HOUR * 1000
+NOVEMBER = 28 * DAY
+"""A Friday, 2024-11-01."""
+
+
+def start(budgets):
+    return RecordedLog(
+        SetRateLimit(NAME, "", LimitSpec((rate(100_000),))),
+        node("n", cpu=64_000),
+        set_prices({"cpu": 1}, {NAME: {"tokens": 1000}}),
+        set_quota("a", budgets=budgets),
+    )
+
+
+def call(log, seconds, money=1):
+    """Make a call of 1,000 tokens per unit of money, and return whether it was admitted."""
+    tokens = cost(1, tokens=round(1000 * money))
+    permit = AcquirePermit(
+        replace(caller(team="a"), model="m"), f"p{seconds}", tokens, hold_ms=9000
+    )
+    settlement = SettlePermit(NAME, permit.permit_id, has_usage=True, usage=tokens)
+    return log.at(seconds, permit, settlement)[0].rejection is None
+
+
+def job(log, seconds):
+    return log.at(seconds, allocate(cpu=1000, duration_ms=HOUR_MS))[0].rejection is None
+
+
+def projected(log):
+    state = log.state
+    budgets = list(budget_balances(state, state.budgets.by_row, state.now_ms))
+    view = View("a", 2, has_fleet=False)
+    response = log.analyze(forecast, ForecastRequest(), {}, budgets, state.prices, view=view)
+    return response.budgets[0]
+
+
+def is_working_hour(hour):
+    return (hour // 24 + 4) % 7 < 5 and 9 <= hour % 24 < 17
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("budgets", "spend", "is_active"),
+    [
+        ({"cost": "300/month"}, call, lambda hour: hour % 2),
+        ({"tokens": "110000/month"}, call, is_working_hour),
+        ({f"api_quota.{NAME}": "110/month"}, call, is_working_hour),
+        ({"cost": "110/month"}, job, is_working_hour),
+        ({"cpu": "110h/month"}, job, is_working_hour),
+    ],
+    ids=["steady money", "weekday tokens", "weekday requests", "weekday jobs' cost", "core-hours"],
+)
+def test_the_projection_is_within_a_fifth_of_the_time_that_remained(budgets, spend, is_active):
+    log = start(budgets)
+    projections = {}
+    for hour in range((NOVEMBER - 7 * DAY) // HOUR, (NOVEMBER + 30 * DAY) // HOUR):
+        if hour * HOUR > NOVEMBER and hour % 113 == 0:
+            log.at(hour * HOUR)
+            projections[log.now] = (projected(log).exhausted_ms - EPOCH_MS) / 1000
+        if is_active(hour) and not spend(log, hour * HOUR + hour**2 % HOUR):
+            break
+    early = {at: end for at, end in projections.items() if log.now - at > DAY / 2}
+    assert len(early) >= 3
+    for at, end in early.items():
+        assert end - at == pytest.approx(log.now - at, rel=0.2)
+
+
+def test_a_runaway_loop_is_expected_to_continue_only_while_it_runs():
+    log = start({"cost": "1100/month"})
+    for hour in range(72):
+        call(log, hour * HOUR)
+    assert not projected(log).exhausted_ms
+    for second in range(10):
+        call(log, 72 * HOUR + second, money=78)
+    assert 0 < projected(log).exhausted_ms - log.state.now_ms < 300_000
+    log.at(log.now + 600)
+    stopped = projected(log)
+    assert stopped.exhausted_ms - log.state.now_ms > 24 * HOUR_MS
+    assert stopped.earliest_exhausted_ms - log.state.now_ms < HOUR_MS
+
+
+def hours_left(hourly, left, rate=0):
+    budget = BudgetBalance("a", "cpu", periods.MONTH, left * HOUR_MS, [], 0, rate, 10**10, 0)
+    return project(budget, fit_pattern(hourly, 0), RecentCalls(), 0).exhausted_ms / HOUR_MS
+
+
+def test_sparse_spending_at_random_hours_is_projected_by_its_mean():
+    hourly = np.zeros((28, 24))
+    hourly[np.arange(28), np.arange(28) ** 3 % 23] = 24
+    assert hours_left(hourly.ravel(), 240) == pytest.approx(240, rel=0.2)
+
+
+@pytest.mark.parametrize("level", [0.25, 4])
+def test_a_new_level_replaces_the_old_one_within_three_days(level):
+    hourly = np.concatenate([np.ones(25 * 24), np.full(3 * 24, level)])
+    assert hours_left(hourly, 168 * level) == pytest.approx(168, rel=0.2)
+
+
+def test_a_job_far_above_the_pattern_is_expected_to_continue():
+    assert hours_left(np.ones(240), 100, rate=10) == pytest.approx(10)
