@@ -296,6 +296,7 @@ class Config:
         quotas: Like `quota_defaults` and `setup`, validated by `raftalloc.server.setup`.
         setup: The sections of replicated settings that the file has, even if they are empty.
         replica_sections: The sections with options that a replica reads only when it starts.
+        warnings: Describes the files that were probably meant to apply, but do not.
         api_rate_limit: The request rate of each API provider while `throttling` is on, or "".
     """
 
@@ -322,6 +323,7 @@ class Config:
     throttling: bool = True
     api_rate_limit: str = ""
     recovery: Recovery = Recovery()
+    warnings: tuple[str, ...] = field(default=(), compare=False)
 
     def replica(self, replica_id: str) -> Replica:
         """Return the replica with this id. Raises ConfigError if it is not configured."""

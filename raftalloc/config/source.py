@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from fnmatch import fnmatchcase
@@ -9,7 +10,7 @@ from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.config.document import Document, suggest
+from raftalloc.config.document import Document, flatten, suggest
 from raftalloc.config.syntax import KeyPath
 from raftalloc.errors import ConfigError, InvalidRequest
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 FILES_MAX: Final = 16
 """Maximum number of files in one configuration. This also ends an include cycle."""
 _INCLUDE: Final = "include"
+_OVERRIDES: Final = "overrides"
+_CONVENTIONAL_FILES: Final = ("resource_limits.yaml", "allocation_policies.yaml")
+"""Files that a user expects to apply when they lie beside `resource_manager.yaml`."""
 
 
 def env_var_name(*path: str) -> str:
@@ -37,12 +41,28 @@ class Source:
     def read(cls, path: str | Path, environment: Mapping[str, str]) -> Source:
         """Read a file and its includes. Raises ConfigError."""
         documents: list[Document] = []
-        _read_with_includes(Path(path), documents)
+        main = _read_with_includes(Path(path), documents)
         values: dict[str, Any] = {}
         for document in reversed(documents):
             values = _merge(values, document.values)
         values.pop(_INCLUDE, None)
-        return cls(replace(documents[0], values=values, included=tuple(documents)), environment)
+        values.pop(_OVERRIDES, None)
+        return cls(replace(main, values=values, included=tuple(documents)), environment)
+
+    def warnings(self) -> Iterator[str]:
+        """Name the conventional files beside this one that have no effect, wholly or in part."""
+        main = Path(self.document.file)
+        loaded = {Path(each.file).resolve(): each for each in self.document.included}
+        remedy = f"list it under `{_OVERRIDES}` in {main}"
+        for name in _CONVENTIONAL_FILES if main.stem == "resource_manager" else ():
+            path = main.with_name(name)
+            if document := loaded.get(path.resolve()):
+                merged = flatten(self.document.values)
+                own = flatten(document.values)
+                if keys := [key for key in own if merged.get(key, own[key]) != own[key]]:
+                    yield f"{path}: another file overrides {', '.join(keys)}; {remedy}"
+            elif path.exists():
+                yield f"{path} is not read; {remedy}"
 
     def values(self, sections: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the merged values. `sections` has the dataclass of each section's options.
@@ -125,18 +145,25 @@ class Section:
             raise self.error(setting, error.problem, error.remedy) from error
 
 
-def _read_with_includes(path: Path, documents: list[Document]) -> None:
-    """Append the documents in order of precedence: a later include overrides an earlier one."""
+def _read_with_includes(path: Path, documents: list[Document], depth: int = 1) -> Document:
+    """Append the documents in order of precedence: a later name in a list overrides an earlier one."""
     document = Document.read(path)
+
+    def read_listed(key: str, *, is_optional: bool) -> None:
+        names = document.values.get(key) or []
+        for name in reversed(names if isinstance(names, list) else [names]):
+            if not isinstance(name, str) or not name.isprintable():
+                raise document.error((key,), f"{name!r:.60} is not a path", "list file names")
+            if max(len(documents), depth) >= FILES_MAX:
+                problem = f"leads to more than {FILES_MAX} files"
+                raise document.error((key,), problem, "check for a file that includes itself")
+            if not is_optional or os.path.exists(path.parent / name):
+                _read_with_includes(path.parent / name, documents, depth + 1)
+
+    read_listed(_OVERRIDES, is_optional=True)
     documents.append(document)
-    names = document.values.get(_INCLUDE) or []
-    for name in reversed(names if isinstance(names, list) else [names]):
-        if not isinstance(name, str) or not name.isprintable():
-            raise document.error((_INCLUDE,), f"{name!r:.60} is not a path", "list file names")
-        if len(documents) >= FILES_MAX:
-            problem = f"leads to more than {FILES_MAX} files"
-            raise document.error((_INCLUDE,), problem, "check for a file that includes itself")
-        _read_with_includes(path.parent / name, documents)
+    read_listed(_INCLUDE, is_optional=False)
+    return document
 
 
 def _merge(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:

@@ -216,6 +216,7 @@ def _section_field(name: str) -> Any:
 
 class _Declarations(Setup):
     include: Any = None  # Already merged by `Source`; listed for spelling hints.
+    overrides: Any = None
     cluster: Cluster = Field(default_factory=Cluster)
     replicas: Annotated[dict[Name, Replica], NULL_IS_EMPTY] = Field({})
     policies: Policies = Field(default_factory=Policies)

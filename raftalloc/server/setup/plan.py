@@ -47,6 +47,7 @@ class Plan:
         """Parse the file. Raises ConfigError."""
         quota_defaults(config)
         self._context, self._handlers = Context(config, prune), create_handlers()
+        self._context.notes += config.warnings
         used = [each for each in self._handlers if each.is_used(config)]
         self._wanted = {each.section: each.parse(config) for each in used}
         self._needed = {name for each in used for name in (each.section, *each.needs)}

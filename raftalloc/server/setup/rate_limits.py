@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from raftalloc.api.v1 import throttle_pb2
+from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
 from raftalloc.api.v1.throttle_pb2 import RateLimit, SetLimitRequest
 from raftalloc.client.client import Client
 from raftalloc.client.model.rate_limits import (
@@ -20,6 +21,7 @@ from raftalloc.config.quotas import DEFAULT, ROOT
 from raftalloc.config.source import Section
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.quantities import base_kind, unit_scale
 from raftalloc.core.model.throttle import AdaptivePolicy, BreakerPolicy
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.throttle_requests import api_limit_names, parse_set_limit
@@ -80,6 +82,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                     result[name] = new
                 else:
                     result.pop(name, None)
+        for provider in context.result["providers"].values():
+            context.notes += _describe_excess(provider.request, result)
         return result
 
     def may_prune(self, entry: Entry[RateLimit], context: Context, /) -> bool:
@@ -107,6 +111,21 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                 name=request.name, quota=request.quota, agent_id=request.agent_id
             )
         )
+
+
+def _describe_excess(provider: RegisterNodeRequest, limits: Entries[RateLimit]) -> Iterator[str]:
+    """Warn of `api_quota` that can be granted but not used, because its rate limit is lower."""
+    kinds = [kind for kind in sorted(provider.capacity) if base_kind(kind) == "api_quota"]
+    for kind, name in zip(kinds, api_limit_names(provider), strict=True):
+        offered = provider.capacity[kind] / unit_scale(kind)
+        rates = limits[name].request.rates if name in limits else ()
+        per_minute = [r.amount * 60_000 / r.period_ms for r in rates if r.dimension == "requests"]
+        if (allowed := min(per_minute, default=offered)) < offered:
+            yield (
+                f"provider {provider.node_id} offers {kind}={offered:g}/min, but rate limit {name} "
+                f"allows {allowed:g}/min, so a grant can exceed the limit and block other callers; "
+                "lower the capacity, or raise the rate limit or api_rate_limit"
+            )
 
 
 def _name(limit: RateLimit) -> str:

@@ -46,7 +46,7 @@ def check_config(
 
     config = load_config(file)
     initial_commands(config)
-    for warning in queue_warnings(config):
+    for warning in (*config.warnings, *queue_warnings(config)):
         output.print_line(f"warning: {warning}", error=True)
     plan = Plan(load_config(setup, {}, embedded=True)) if setup else None
     is_compared = current is not None and _compare(config, load_connection(current), plan, timeout)
