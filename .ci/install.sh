@@ -31,6 +31,15 @@ install_node_sdk() {
     export NODE_PATH="$scratch/node/node_modules"
 }
 
+# Debian's build reads its templates from a fixed path.
+install_alertmanager() {
+    local templates=/usr/share/prometheus/alertmanager
+    if ! have prometheus-alertmanager || [ ! -e "$templates/default.tmpl" ]; then
+        extract prometheus-alertmanager
+        dpkg-deb --fsys-tarfile "$scratch"/prometheus-alertmanager_*.deb | tar -x -C / ".$templates"
+    fi
+}
+
 install_servers() {
     if [ "$EUID" != 0 ]; then
         echo ".ci/run: installing servers and creating network namespaces needs root;" \
@@ -39,7 +48,7 @@ install_servers() {
     fi
     have prometheus promtool || extract prometheus
     have promtool || extract promtool # Newer distributions package it separately.
-    have prometheus-alertmanager || extract prometheus-alertmanager
+    install_alertmanager
     have etcd || extract etcd-server
 
     # These need shared libraries, so install them fully.

@@ -84,13 +84,17 @@ def _flatten(value: Value, prefix: str = "") -> dict[str, str]:
             leaves[path.removesuffix("_ms")] = iso_time(item)
         elif key == "picos" and isinstance(item, int):
             leaves[f"{prefix}price"] = f"{Decimal(item).scaleb(-12).normalize():f}"
-        elif key in ("amount", "spent") and value.get("kind") == COST and isinstance(item, int):
-            leaves[path] = format_unit_seconds(COST, item)
+        elif key in ("amount", "spent") and _is_budget(value) and isinstance(item, int):
+            leaves[path] = format_unit_seconds(value["kind"], item)
         elif key == "weight" and isinstance(item, int):
             leaves[path] = f"{Decimal(item).scaleb(-3).normalize():f}"
         else:
             leaves[path] = _text(item)
     return leaves
+
+
+def _is_budget(value: Value) -> bool:
+    return value.get("kind") == COST or {"kind", "period"} <= value.keys()
 
 
 def _text(item: Any) -> str:

@@ -66,6 +66,17 @@ groups:
           summary: "{{ $labels.job }} held at least {{ $value }} elections in 15 minutes."
           runbook: docs/guides/runbook.md#raftallocfrequentelections
 
+      - alert: RaftallocLeaderNearCapacity
+        expr: |
+          max by (job) (
+            rate(process_cpu_seconds_total[5m]) and on (job, instance) raftalloc_raft_is_leader == 1
+          ) > 0.8
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} uses {{ $value | humanizePercentage }} of the one core that it can use."
+          runbook: docs/guides/runbook.md#raftallocleadernearcapacity
+
       - alert: RaftallocLoadShedding
         expr: sum by (job, priority) (rate(raftalloc_calls_shed_total[2m])) > 0
         for: 5m

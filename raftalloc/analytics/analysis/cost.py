@@ -7,8 +7,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
+from raftalloc.analytics.analysis import idle
 from raftalloc.analytics.analysis.history import History, View, unit_hours
-from raftalloc.analytics.analysis.removals import idle_savings
+from raftalloc.analytics.analysis.removals import KeptNodes, idle_savings
 from raftalloc.analytics.analysis.sizes import REDUCE, suggest_sizes
 from raftalloc.analytics.analysis.wording import describe_amount
 from raftalloc.analytics.rates import SCALED_PER_MICRO
@@ -21,12 +22,14 @@ from raftalloc.analytics.rollups.bills import (
     collect_bills,
 )
 from raftalloc.analytics.rollups.measures import (
+    AGENT,
     AGENT_TYPE,
     DAY_MS,
     KIND,
     MODEL,
     OTHERS,
     PRICE_CLASS,
+    TEAM,
     WORKFLOW,
 )
 from raftalloc.analytics.rollups.reader import Reader
@@ -106,7 +109,7 @@ def analyze(
     day_starts: Callable[[int, int], Iterable[int]] | None = None,
 ) -> analytics_pb2.CostResponse:
     """Price the request's period, and each day of it that `day_starts` lists."""
-    view = view._replace(has_fleet=view.has_fleet and not request.workflow)
+    view = view._replace(has_fleet=view.has_fleet and not selected_groups(request))
     history = History.for_request(reader, view, request, DEFAULT_PERIOD_MS)
     unpriced: Unpriced = defaultdict(float)
     parts = list(_split_by_price(history, prices, unpriced))
@@ -123,8 +126,10 @@ def analyze(
                     costs[name].daily[max(0, bisect_right(days, at_ms) - 1)] += cost.total
     groups = _rank_groups(costs)
     fleet = _price_fleet(history, parts if view.has_fleet else (), prices)
-    savings = [] if request.workflow else list(_usage_savings(history, parts))
-    savings += idle_savings(history, [(part, pricing.resource) for part, pricing in parts])
+    savings = [] if selected_groups(request) else list(_usage_savings(history, parts))
+    priced = [(part, pricing.resource) for part, pricing in parts]
+    kept = KeptNodes()
+    savings += idle_savings(history, priced, kept)
     savings.sort(key=lambda each: (-each.amount, each.agent_type, each.kind))
     if not (prices.prices or prices.token_prices):
         history.warn("no prices are set; set them with `raftalloc price set`")
@@ -139,6 +144,8 @@ def analyze(
         out_of_service=sum(fleet["out_of_service"].values()),
         fleet=sum(fleet["capacity"].values()),
         overdrawn=sum(fleet["overdrawn"].values()),
+        idle_pools=idle.price_pools(history, priced),
+        unused_nodes=idle.price_unused_nodes(history, priced, kept),
         timezone=request.timezone,
         day_start_ms=days,
         daily=_sum_days(groups) or [0] * len(days),
@@ -156,6 +163,12 @@ def analyze(
         ],
         warnings=history.warnings(),
     )
+
+
+def selected_groups(request: analytics_pb2.CostRequest) -> dict[str, tuple[str]]:
+    """Return the filters by which a request selects rows of another report."""
+    names = (TEAM, AGENT_TYPE, AGENT, WORKFLOW)
+    return {name: (getattr(request, name),) for name in names if getattr(request, name)}
 
 
 def _split_by_price(
@@ -212,7 +225,7 @@ def _price_groups(
     """Return each group's cost, and add to each model's bill. By kind, API use goes under its provider."""
     groups: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
     by = request.by
-    only = {WORKFLOW: (request.workflow,)} if request.workflow else {}
+    only = selected_groups(request)
     owner = () if by in (KIND, MODEL) else (by,)
     usage = history.totals(("allocated", "reserved"), (*owner, KIND, PRICE_CLASS), **only)
     for key, (allocated, reserved) in usage.items():

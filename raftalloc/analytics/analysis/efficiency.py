@@ -48,7 +48,9 @@ def _measure_kinds(history: History) -> Iterator[analytics_pb2.KindEfficiency]:
     measures = ("allocated", "reported_requested", "reported_used", "reserved", "lost_work")
     totals = history.spread(measures + ("capacity",) * has_fleet, (KIND,))
     stranded = _stranded_unit_ms(history) if has_fleet else {}
+    loads = history.totals(("measured", "measured_capacity"), (KIND,)) if has_fleet else {}
     for (kind,), values in sorted(totals.items()):
+        measured, measured_capacity = loads.get((kind,), (0, 0))
         allocated, reported, used, reserved, lost, *capacity = (
             unit_hours(kind, each) for each in values
         )
@@ -62,6 +64,8 @@ def _measure_kinds(history: History) -> Iterator[analytics_pb2.KindEfficiency]:
             efficiency=used / reported if reported else None,
             idle_reserved_hours=reserved,
             preempted_hours=min(lost, allocated),
+            measured_hours=unit_hours(kind, measured),
+            measured_capacity_hours=unit_hours(kind, measured_capacity),
             stranded_hours=unit_hours(kind, stranded.get(kind, 0)),
         )
 

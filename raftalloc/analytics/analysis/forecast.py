@@ -107,13 +107,18 @@ def analyze(
 
 
 def _find_shortages(model: CapacityModel) -> dict[Series, set[str]]:
-    """Return the descriptions of the present shortages. A quota's limit is none for the fleet."""
+    """Return the descriptions of the present shortages. A quota's limit alone is none for the fleet."""
     view = model.history.view
     found: dict[Series, set[str]] = defaultdict(set)
     for cause, shortage in set(model.present_shortages()):
         if shortage and cause.type not in QUOTA_CAUSES:
             for series in series_of(shortage.segment, shortage.cause.kind):
                 found[series].add(describe_cause(shortage.cause))
+        elif shortage and view.has_fleet:
+            for series in series_of(shortage.segment, shortage.cause.kind):
+                found[series].add(
+                    f"{describe_cause(shortage.cause)}, besides the {describe_cause(cause)}"
+                )
         elif cause.kind and (
             cause.type in FLEET_CAUSES or (cause.type == QUOTA and not view.has_fleet)
         ):

@@ -23,7 +23,7 @@ from raftalloc.analytics.rollups.measures import (
     SPAN_RATE,
     TEAM,
 )
-from raftalloc.analytics.rollups.query import Query, Result
+from raftalloc.analytics.rollups.query import Query, Result, Row
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.quantities import unit_scale
@@ -141,6 +141,10 @@ class History:
                     groups[row.group] = np.zeros((len(measures), count))
                 groups[row.group][:, position] += np.array(row.values, np.float64)
         return Steps(first * step_ms, step_ms, np.diff(edges).astype(np.float64), groups)
+
+    def rows(self, measures: Group, by: Group, step_ms: int) -> Sequence[Row]:
+        """Return the exact totals of each group and step that are not 0."""
+        return self._query(self._bounds.from_ms, measures, by, step_ms, {}).rows
 
     def round_step_ms(self, steps_max: int) -> int:
         """Return the shortest round step that the rollups have and that gives few enough steps."""

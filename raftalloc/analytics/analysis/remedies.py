@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -16,6 +16,7 @@ from raftalloc.analytics.analysis.history import Steps
 from raftalloc.analytics.analysis.wording import (
     count_of,
     describe_amount,
+    describe_cause,
     describe_remedy,
     describe_vector,
     split_name,
@@ -118,8 +119,12 @@ class Remedies:
         return headroom if headroom > 0 else math.inf
 
     def _raise_limit(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
-        """Also relieve the fleet if it would mostly have blocked the same requests."""
+        """Also raise the other limits, and relieve the fleet, that would block the same requests."""
         found = self._add_amount(cause, rows, members)
+        admitted = found.increase * unit_scale(cause.kind) / rows[0].need.amount(cause.kind)
+        for other, shortfall in self._find_next_limits(cause, rows[0], admitted):
+            amount = describe_amount(other.kind, math.ceil(shortfall / unit_scale(other.kind)))
+            found.suggestion += f" and the {describe_cause(other)} by {amount}"
         delays = Counter[str]()
         for each in rows:
             delays[each.fleet] += round(self._delay(each))
@@ -132,6 +137,27 @@ class Remedies:
             found.add_nodes = also.add_nodes
             found.like_node = also.like_node
         return found
+
+    def _find_next_limits(
+        self, cause: Blocker, blocked: Blocked, members: float
+    ) -> Iterator[tuple[Blocker, int]]:
+        """Yield the other limits on a request's path that have no room for more members, and by how much."""
+        history = self._model.history
+        limits = self._model.tracker.limits
+        is_active = self._blocked_steps[cause.encode()].sum(axis=0) > 0
+        for name in filter(limits.is_firm, reversed(blocked.form.path)):
+            for kind, limit in limits.quotas[name].limits:
+                other = Blocker(blockers.QUOTA, kind, name)
+                added = round(members * blocked.need.amount(kind))
+                if other == cause or not added:
+                    continue
+                steps = history.under(name).steps(("allocated",), (), self._step_ms, kind=(kind,))
+                used = limits.used(name, kind) if history.until_ms == history.now_ms else 0
+                if () in steps.groups and len(steps.lengths_ms) == len(is_active):
+                    means = steps.groups[()][0] / steps.lengths_ms
+                    used = max(used, round(means[is_active].max(initial=0)))
+                if used + added > limit:
+                    yield other, min(added, used + added - limit)
 
     def _relieve_fleet(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         inventory = self._inventory

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import count
 from typing import Final
@@ -66,8 +66,16 @@ Price = Callable[[str, str, int], float]
 """Returns the cost of unit-milliseconds of a kind in a price class."""
 
 
+@dataclass
+class KeptNodes:
+    """The reason that each node is not spare, or "" if it is. `default` applies to unlisted nodes."""
+
+    reasons: dict[str, str] = field(default_factory=dict)
+    default: str = "there is too little history to tell whether it is needed"
+
+
 def idle_savings(
-    history: History, parts: Iterable[tuple[History, Price]]
+    history: History, parts: Iterable[tuple[History, Price]], kept: KeptNodes
 ) -> Iterator[analytics_pb2.Saving]:
     """Yield each segment's spare nodes with their cost in the period. All can go together."""
     if not history.view.has_fleet:
@@ -91,7 +99,10 @@ def idle_savings(
         spare = list(search.run({node: sum(costs[node].values()) for node in costs}))
     except InvalidRequest:  # A query had too many rows, which must not fail the bill.
         history.warn("no node is suggested for removal: there is too much history to check")
+        kept.default = "there is too much history to check"
         return
+    kept.reasons = search.reasons
+    kept.default = "it is no longer in the fleet"
     for (pool, gpu_model), nodes in spare:
         by_kind: dict[str, float] = defaultdict(float)
         for node in nodes:
@@ -156,6 +167,7 @@ class _Search:
         self._has_roaming = any(trait == ROAMING for _, trait in self._traits)
         self._packing = Packing(history, self._traits)
         self.withheld: list[str] = []
+        self.reasons: dict[str, str] = {}
         self._pools = {ANY}
         self.unchecked = 0
         self._forecasts: dict[Series, float] = {}
@@ -173,8 +185,10 @@ class _Search:
         is_wanted = self._find_wanted()
         # An unused node that is kept for blocked work is no room for other work.
         self._is_room &= self._is_used | ~is_wanted
-        is_needed = is_wanted | self._find_stand_ins()
-        is_needed[self._model.tracker.upcoming.rows()] = True
+        is_stand_in = self._find_stand_ins()
+        is_booked = np.zeros_like(is_wanted)
+        is_booked[self._model.tracker.upcoming.rows()] = True
+        is_needed = is_wanted | is_stand_in | is_booked
         is_candidate = self._stays & self._is_settled & self._inventory.mask(costs) & ~is_needed
         by_segment: dict[Segment, list[int]] = defaultdict(list)
         for row in np.flatnonzero(is_candidate).tolist():
@@ -201,9 +215,31 @@ class _Search:
             if not self._try_remove(row):
                 kept.add(shape)
         self._keep_packing([row for row in rows if not self._stays[row]])
+        is_checked = np.zeros_like(is_wanted)
+        is_checked[rows] = True
+        is_elastic = is_candidate.copy()
+        is_elastic[[row for each in by_segment.values() for row in each]] = False
+        self._explain(
+            ("it is out of service", ~self._fleet.is_ready),
+            ("", ~self._stays),
+            ("a reservation is booked on it", is_booked),
+            ("requests that waited or were rejected could use it", is_wanted),
+            ("it can replace a busy node that is out of service or gone", is_stand_in),
+            ("it entered service too recently", ~self._is_settled),
+            ("its elastic pool decides when to remove it", is_elastic),
+            ("its pool was not checked; select the pool", ~is_checked),
+            ("other work could be delayed without it", inventory.mask(self.withheld)),
+            ("the peak or the forecast needs its capacity", is_checked),
+        )
         for segment in segments:
             if spare := [ids[row] for row in by_segment[segment] if not self._stays[row]]:
                 yield segment, sorted(spare)
+
+    def _explain(self, *reasons: tuple[str, Array]) -> None:
+        """Give each node the first reason that selects it."""
+        for reason, is_selected in reasons:
+            for row in np.flatnonzero(is_selected & self._fleet.is_node).tolist():
+                self.reasons.setdefault(self._fleet.ids[row], reason)
 
     def _try_remove(self, row: int) -> bool:
         segment = self._inventory.segment(row)

@@ -29,6 +29,7 @@ DEFAULT_STEPS: Final = 200
 STEPS_MAX: Final = 2_000
 GROUPS_MAX: Final = 10
 """Per kind. The smaller groups are combined."""
+_TENANT_LEVELS: Final = ("allocated", "reserved", "pending")
 
 
 def analyze(
@@ -40,7 +41,8 @@ def analyze(
         remedy = f"use a longer step or a shorter period, for at most {STEPS_MAX} steps"
         raise InvalidRequest("step_ms", f"gives {count} steps", remedy)
     kinds: dict[str, Group] = {KIND: (request.kind,)} if request.kind else {}
-    metrics = ("capacity",) * view.has_fleet + ("allocated", "reserved", "pending")
+    metrics = ("capacity",) * view.has_fleet + _TENANT_LEVELS
+    metrics += ("measured",) * view.has_fleet
     levels = history.steps(metrics, (KIND,), step_ms, **kinds)
     trends: list[analytics_pb2.Trend] = []
     for (kind,), totals in sorted(levels.groups.items()):
@@ -109,7 +111,9 @@ def _group_trends(
                     steps, metrics, steps.groups[name,], kind, name or "(none)"
                 )
         if len(sizes) > len(largest):
-            rest = overall[[-3, -1]] - sum(steps.groups.values())
+            first = int(history.view.has_fleet)  # The capacity comes before them.
+            rest = overall[[first + _TENANT_LEVELS.index(each) for each in metrics]]
+            rest -= sum(steps.groups.values())
             yield from _level_trends(steps, metrics, np.maximum(rest, 0), kind, OTHERS)
 
 

@@ -163,8 +163,9 @@ class Trend(_message.Message):
     CHANGE_PER_DAY_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     metric: _builtins.str
-    """With a kind: `capacity`, `allocated`, `reserved` (and not drawn) or `pending`, as the mean of
-    each step. Without: `grants`, `rejections` or `preemptions` per step, or `mean_wait` of the
+    """With a kind: `capacity`, `allocated`, `reserved` (and not drawn), `pending` or `measured` (on
+    the nodes that report their load), as the mean of each step.
+    Without: `grants`, `rejections` or `preemptions` per step, or `mean_wait` of the
     step's grants, or `longest_wait` of any request in it, granted or not, or `api_requests` or
     `api_tokens` billed per step.
     """
@@ -294,6 +295,8 @@ class KindEfficiency(_message.Message):
     IDLE_RESERVED_HOURS_FIELD_NUMBER: _builtins.int
     PREEMPTED_HOURS_FIELD_NUMBER: _builtins.int
     STRANDED_HOURS_FIELD_NUMBER: _builtins.int
+    MEASURED_HOURS_FIELD_NUMBER: _builtins.int
+    MEASURED_CAPACITY_HOURS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     unit: _builtins.str
     capacity_hours: _builtins.float
@@ -312,6 +315,9 @@ class KindEfficiency(_message.Message):
     """Idle while requests for the kind waited for capacity: fragmented, or on nodes that lacked
     another kind.
     """
+    measured_hours: _builtins.float
+    """The load that node agents measured, whoever caused it, and the capacity that they covered."""
+    measured_capacity_hours: _builtins.float
     def __init__(
         self,
         *,
@@ -325,10 +331,12 @@ class KindEfficiency(_message.Message):
         idle_reserved_hours: _builtins.float = ...,
         preempted_hours: _builtins.float = ...,
         stranded_hours: _builtins.float = ...,
+        measured_hours: _builtins.float = ...,
+        measured_capacity_hours: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_efficiency", b"_efficiency", "efficiency", b"efficiency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_efficiency", b"_efficiency", "allocated_hours", b"allocated_hours", "capacity_hours", b"capacity_hours", "efficiency", b"efficiency", "idle_reserved_hours", b"idle_reserved_hours", "kind", b"kind", "preempted_hours", b"preempted_hours", "reported_hours", b"reported_hours", "stranded_hours", b"stranded_hours", "unit", b"unit", "used_hours", b"used_hours"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_efficiency", b"_efficiency", "allocated_hours", b"allocated_hours", "capacity_hours", b"capacity_hours", "efficiency", b"efficiency", "idle_reserved_hours", b"idle_reserved_hours", "kind", b"kind", "measured_capacity_hours", b"measured_capacity_hours", "measured_hours", b"measured_hours", "preempted_hours", b"preempted_hours", "reported_hours", b"reported_hours", "stranded_hours", b"stranded_hours", "unit", b"unit", "used_hours", b"used_hours"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__efficiency: _TypeAlias = _typing.Literal["efficiency"]  # noqa: Y015
     _WhichOneofArgType__efficiency: _TypeAlias = _typing.Literal["_efficiency", b"_efficiency"]  # noqa: Y015
@@ -876,6 +884,10 @@ class CostRequest(_message.Message):
     TIMEZONE_FIELD_NUMBER: _builtins.int
     WORKFLOW_FIELD_NUMBER: _builtins.int
     DAILY_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
+    AGENT_TYPE_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    LINE_STEP_MS_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
     from_ms: _builtins.int
     """The start of the period. Defaults to 30 days before its end."""
@@ -893,6 +905,16 @@ class CostRequest(_message.Message):
     """If set, counts only this workflow, without fleet costs or savings. `by` cannot be `agent`."""
     daily: _builtins.bool
     """Whether to return the cost of each day too."""
+    team: _builtins.str
+    """Like `workflow`, each counts only one row of the report with that `by`. So `agent_type` leaves
+    out the quotas below it. `agent` cannot be combined with workflows.
+    """
+    agent_type: _builtins.str
+    agent: _builtins.str
+    line_step_ms: _builtins.int
+    """If set, the response has only `period`, `currency`, `warnings` and `lines`, in steps of this
+    many whole hours.
+    """
     pool: _builtins.str
     """If set, counts only this pool's nodes, the work on them and the requests for them."""
     def __init__(
@@ -906,11 +928,15 @@ class CostRequest(_message.Message):
         timezone: _builtins.str = ...,
         workflow: _builtins.str = ...,
         daily: _builtins.bool = ...,
+        team: _builtins.str = ...,
+        agent_type: _builtins.str = ...,
+        agent: _builtins.str = ...,
+        line_step_ms: _builtins.int = ...,
         pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "daily", b"daily", "from_ms", b"from_ms", "month", b"month", "pool", b"pool", "quota", b"quota", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agent_type", b"agent_type", "by", b"by", "daily", b"daily", "from_ms", b"from_ms", "line_step_ms", b"line_step_ms", "month", b"month", "pool", b"pool", "quota", b"quota", "team", b"team", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -939,6 +965,9 @@ class CostResponse(_message.Message):
     TIMEZONE_FIELD_NUMBER: _builtins.int
     DAY_START_MS_FIELD_NUMBER: _builtins.int
     DAILY_FIELD_NUMBER: _builtins.int
+    IDLE_POOLS_FIELD_NUMBER: _builtins.int
+    UNUSED_NODES_FIELD_NUMBER: _builtins.int
+    LINES_FIELD_NUMBER: _builtins.int
     currency: _builtins.str
     total: _builtins.float
     """The sum over all groups. It excludes `idle` and `unpriced`."""
@@ -990,6 +1019,18 @@ class CostResponse(_message.Message):
     def daily(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The part of `total` on each of those days."""
 
+    @_builtins.property
+    def idle_pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___IdlePool]:
+        """The parts of `idle` by pool, the largest first."""
+
+    @_builtins.property
+    def unused_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnusedNode]:
+        """The 1,000 costliest nodes that held nothing in the period."""
+
+    @_builtins.property
+    def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___CostLine]:
+        """See `CostRequest.line_step_ms`."""
+
     def __init__(
         self,
         *,
@@ -1010,14 +1051,164 @@ class CostResponse(_message.Message):
         timezone: _builtins.str = ...,
         day_start_ms: _abc.Iterable[_builtins.int] | None = ...,
         daily: _abc.Iterable[_builtins.float] | None = ...,
+        idle_pools: _abc.Iterable[Global___IdlePool] | None = ...,
+        unused_nodes: _abc.Iterable[Global___UnusedNode] | None = ...,
+        lines: _abc.Iterable[Global___CostLine] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["period", b"period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_usage", b"api_usage", "currency", b"currency", "daily", b"daily", "day_start_ms", b"day_start_ms", "estimated", b"estimated", "fleet", b"fleet", "groups", b"groups", "idle", b"idle", "out_of_service", b"out_of_service", "overdrawn", b"overdrawn", "period", b"period", "savings", b"savings", "stale", b"stale", "timezone", b"timezone", "total", b"total", "unpriced", b"unpriced", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_usage", b"api_usage", "currency", b"currency", "daily", b"daily", "day_start_ms", b"day_start_ms", "estimated", b"estimated", "fleet", b"fleet", "groups", b"groups", "idle", b"idle", "idle_pools", b"idle_pools", "lines", b"lines", "out_of_service", b"out_of_service", "overdrawn", b"overdrawn", "period", b"period", "savings", b"savings", "stale", b"stale", "timezone", b"timezone", "total", b"total", "unpriced", b"unpriced", "unused_nodes", b"unused_nodes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CostResponse: _TypeAlias = CostResponse  # noqa: Y015
+
+@_typing.final
+class IdlePool(_message.Message):
+    """The idle cost of one pool."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    DEDICATED_TO_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Empty for the capacity in no pool."""
+    amount: _builtins.float
+    @_builtins.property
+    def dedicated_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The quotas to which the pool is dedicated. They are not charged."""
+
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        amount: _builtins.float = ...,
+        dedicated_to: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "dedicated_to", b"dedicated_to", "pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IdlePool: _TypeAlias = IdlePool  # noqa: Y015
+
+@_typing.final
+class UnusedNode(_message.Message):
+    """A node on which nothing was allocated or reserved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    KEPT_BECAUSE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    pool: _builtins.str
+    amount: _builtins.float
+    """Its whole cost."""
+    kept_because: _builtins.str
+    """The reason that its removal is not advised, or empty if it is among the savings."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        amount: _builtins.float = ...,
+        kept_because: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "kept_because", b"kept_because", "node_id", b"node_id", "pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnusedNode: _TypeAlias = UnusedNode  # noqa: Y015
+
+@_typing.final
+class CostLine(_message.Message):
+    """One quota's use of a resource or an API model in one step."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UsageEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    START_MS_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
+    AGENT_TYPE_FIELD_NUMBER: _builtins.int
+    COST_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    NODE_CLASS_FIELD_NUMBER: _builtins.int
+    GPU_MODEL_FIELD_NUMBER: _builtins.int
+    UNIT_HOURS_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    ESTIMATED_FIELD_NUMBER: _builtins.int
+    start_ms: _builtins.int
+    team: _builtins.str
+    agent_type: _builtins.str
+    cost: _builtins.float
+    incomplete: _builtins.bool
+    """Whether some of the usage has no price."""
+    kind: _builtins.str
+    """For a resource. `unit_hours` are allocated or reserved."""
+    pool: _builtins.str
+    node_class: _builtins.str
+    gpu_model: _builtins.str
+    unit_hours: _builtins.float
+    provider: _builtins.str
+    """For an API. `usage` is by billed dimension, and `estimated` is a part of `cost`."""
+    model: _builtins.str
+    estimated: _builtins.float
+    @_builtins.property
+    def usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        start_ms: _builtins.int = ...,
+        team: _builtins.str = ...,
+        agent_type: _builtins.str = ...,
+        cost: _builtins.float = ...,
+        incomplete: _builtins.bool = ...,
+        kind: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        node_class: _builtins.str = ...,
+        gpu_model: _builtins.str = ...,
+        unit_hours: _builtins.float = ...,
+        provider: _builtins.str = ...,
+        model: _builtins.str = ...,
+        usage: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        estimated: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "cost", b"cost", "estimated", b"estimated", "gpu_model", b"gpu_model", "incomplete", b"incomplete", "kind", b"kind", "model", b"model", "node_class", b"node_class", "pool", b"pool", "provider", b"provider", "start_ms", b"start_ms", "team", b"team", "unit_hours", b"unit_hours", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CostLine: _TypeAlias = CostLine  # noqa: Y015
 
 @_typing.final
 class GroupCost(_message.Message):

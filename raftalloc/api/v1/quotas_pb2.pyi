@@ -1292,7 +1292,7 @@ class ListQuotasResponse(_message.Message):
 
     @_builtins.property
     def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
-        """The quotas above a scoped caller's that have a budget, or all of them with `workflow_id`. Each
+        """The quotas above a scoped caller's that a budget binds, or all of them with `workflow_id`. Each
         has only its name, its parent, `budgets`, `allowance.workflow_budgets`, and the balances of the
         listed tenants in `workflow_budgets`.
         """

@@ -16,6 +16,12 @@ from raftalloc.integrations.export.log import Cursor, LogDiverged, LogReader, Pa
 from raftalloc.integrations.export.runner import CLUSTER_ERRORS, CONFLICT, Progress
 from raftalloc.integrations.postgres import allocations
 from raftalloc.integrations.postgres.audit import AuditPage, read_audit, write_audit
+from raftalloc.integrations.postgres.costs import (
+    CostWindow,
+    load_cost_status,
+    read_costs,
+    write_costs,
+)
 from raftalloc.integrations.postgres.database import Database, Transaction
 from raftalloc.integrations.postgres.gaps import record_gap
 from raftalloc.integrations.postgres.quotas import write_quotas
@@ -69,6 +75,7 @@ class _Batch:
     live: list[Document]
     audit: AuditPage
     usage: UsageWindow | None
+    costs: CostWindow | None
     head: Cursor
     has_more: bool
 
@@ -110,7 +117,7 @@ class PostgresExporter:
                 f"holds a log up to index {status.head_index} that differs from the cluster's, "
                 f"so {cluster_id!r} was recreated or rolled back"
             ) from None
-        if batch.usage and not batch.usage.has_more:
+        if batch.usage and not any(each.has_more for each in _windows(batch.usage, batch.costs)):
             self._usage_due = _now() + USAGE_INTERVAL_SECONDS
         error = None if batch.has_more else self._usage_error
         return Progress(advanced.log_index, is_current, tuple(gaps), error)
@@ -139,30 +146,42 @@ class PostgresExporter:
             live = await allocations.list_granted_before(self._client, page.resumed_at.index)
         audit = await read_audit(self._client, status.audit_cursor)
         has_more = page.cursor.index < head_index or audit.response.has_more
-        usage = await self._read_usage_if_due(status)
-        has_more |= usage is not None and usage.has_more
+        usage, costs = await self._read_usage_if_due(status)
+        windows = _windows(usage, costs)
+        has_more |= any(each.has_more for each in windows)
         newest = max(
-            head_index, page.cursor.index, audit.response.head_index, usage.index if usage else 0
+            head_index,
+            page.cursor.index,
+            audit.response.head_index,
+            *(each.index for each in windows),
         )
         head = known_head
         if newest > known_head.index:
             head = await self._log.cursor_at(newest)
             await self._log.verify(known_head, head_index)  # It may have been replaced meanwhile.
-        return _Batch(quotas, page, live, audit, usage, head, has_more)
+        return _Batch(quotas, page, live, audit, usage, costs, head, has_more)
 
-    async def _read_usage_if_due(self, status: _Status) -> UsageWindow | None:
+    async def _read_usage_if_due(
+        self, status: _Status
+    ) -> tuple[UsageWindow | None, CostWindow | None]:
         """Rollups can take long to build after an upgrade, so a failure does not stop the step."""
         if status.revision and _now() < self._usage_due:
-            return None
+            return None, None
         async with self._database.transaction() as transaction:
             exported = await load_exported(transaction, status.usage_final_ms)
+            cost_status = await load_cost_status(transaction)
         try:
             usage = await read_usage(self._client, exported, self._timeout)
+            costs = await read_costs(self._client, *cost_status, self._timeout)
         except CLUSTER_ERRORS as error:
             self._usage_error, self._usage_due = error, _now() + USAGE_INTERVAL_SECONDS
-            return None
+            return None, None
         self._usage_error = None
-        return usage
+        return usage, costs
+
+
+def _windows(usage: UsageWindow | None, costs: CostWindow | None) -> list[UsageWindow]:
+    return [each for each in (usage, costs.window if costs else None) if each]
 
 
 def _now() -> float:
@@ -194,4 +213,6 @@ async def _write(transaction: Transaction, batch: _Batch, status: _Status) -> li
     await allocations.write_events(transaction, batch.page.events)
     if batch.usage:
         gaps += await write_usage(transaction, batch.usage)
+    if batch.costs:
+        await write_costs(transaction, batch.costs)
     return gaps

@@ -136,7 +136,52 @@ CREATE TABLE usage_api (
     PRIMARY KEY (start_at, team, quota, provider, kind)
 );
 """
-TABLES: Final = frozenset(re.findall(r"CREATE TABLE (\w+)", _DEFINITION))
+# Added in 0.4.0. They have their own cursor, so that an existing export gets their history too.
+_COST_DEFINITION: Final = """
+CREATE TABLE export_cost_status (
+    singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton),
+    final_ms bigint NOT NULL DEFAULT 0,
+    price_digests jsonb NOT NULL DEFAULT '{}'
+);
+INSERT INTO export_cost_status DEFAULT VALUES;
+CREATE TABLE cost_resources (
+    start_at timestamptz NOT NULL,
+    end_at timestamptz NOT NULL,
+    team text NOT NULL,
+    quota text NOT NULL,
+    pool text NOT NULL,
+    kind text NOT NULL,
+    node_class text NOT NULL,
+    gpu_model text NOT NULL,
+    unit_hours numeric NOT NULL,
+    cost numeric NOT NULL,
+    currency text NOT NULL,
+    incomplete boolean NOT NULL,
+    PRIMARY KEY (start_at, team, quota, pool, kind, node_class, gpu_model)
+);
+CREATE TABLE cost_api (
+    start_at timestamptz NOT NULL,
+    end_at timestamptz NOT NULL,
+    team text NOT NULL,
+    quota text NOT NULL,
+    provider text NOT NULL,
+    model text NOT NULL,
+    requests numeric NOT NULL,
+    tokens numeric NOT NULL,
+    input_tokens numeric NOT NULL,
+    output_tokens numeric NOT NULL,
+    cache_read_tokens numeric NOT NULL,
+    cache_write_tokens numeric NOT NULL,
+    cache_write_1h_tokens numeric NOT NULL,
+    cost numeric NOT NULL,
+    estimated_cost numeric NOT NULL,
+    currency text NOT NULL,
+    incomplete boolean NOT NULL,
+    PRIMARY KEY (start_at, team, quota, provider, model)
+);
+"""
+TABLES: Final = frozenset(re.findall(r"CREATE TABLE (\w+)", _DEFINITION + _COST_DEFINITION))
+_FIRST_TABLES: Final = frozenset(re.findall(r"CREATE TABLE (\w+)", _DEFINITION))
 _EXISTING: Final = """
     SELECT relname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname = ANY(%s)
@@ -144,17 +189,19 @@ _EXISTING: Final = """
 
 
 async def ensure_tables(transaction: Transaction, schema: str) -> None:
-    """Create the tables if none of them exists. Raises `InvalidRequest` if only some do."""
+    """Create the tables of a new or an older export. Raises `InvalidRequest` if others are missing."""
     existing = await _find_tables(transaction, schema)
-    if not existing:
+    if existing != TABLES:
         await transaction.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", schema)
         existing = await _find_tables(transaction, schema)
     if not existing:
         # CREATE SCHEMA IF NOT EXISTS needs a privilege on the database even if it does exist.
         if not await transaction.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", schema):
             await transaction.execute(f'CREATE SCHEMA "{schema}"')
-        await transaction.execute(_DEFINITION)
+        await transaction.execute(_DEFINITION + _COST_DEFINITION)
         await transaction.execute("INSERT INTO export_status (schema_version) VALUES (%s)", VERSION)
+    elif existing == _FIRST_TABLES:
+        await transaction.execute(_COST_DEFINITION)
     elif existing != TABLES:
         problem = (
             f"{schema} is not a complete export: it has {', '.join(sorted(existing))}, "

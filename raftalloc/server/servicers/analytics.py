@@ -117,8 +117,7 @@ class AnalyticsServicer:
             request.from_ms or request.until_ms
         ):
             raise InvalidRequest("month", "cannot be combined with a start or an end", "omit them")
-        if validation.optional_name("workflow", request.workflow) and request.by == "agent":
-            raise InvalidRequest("by", "cannot be agent for one workflow", "use agent_type")
+        _check_selection(request)
         prices = costs.prices_to_proto(self._engine.state.prices).SerializeToString()
         return await self._analyze("cost", request, analytics_pb2.CostResponse, call, prices)
 
@@ -150,6 +149,22 @@ def _check_period(request: Any) -> None:
     from_ms = validation.time_ms("from_ms", request.from_ms)
     if 0 < validation.time_ms("until_ms", request.until_ms) <= from_ms:
         raise InvalidRequest("until_ms", "is not after the start", "use a later end time")
+
+
+def _check_selection(request: analytics_pb2.CostRequest) -> None:
+    selected = cost.selected_groups(request)
+    for name, (value,) in selected.items():
+        validation.optional_name(name, value)
+    if request.workflow and request.by == "agent":
+        raise InvalidRequest("by", "cannot be agent for one workflow", "use agent_type")
+    if request.agent and (request.workflow or request.by == "workflow"):
+        raise InvalidRequest("agent", "cannot be combined with workflows", "use agent_type")
+    if validation.duration_ms("line_step_ms", request.line_step_ms) % HOUR_MS:
+        raise InvalidRequest("line_step_ms", "is not a whole number of hours", "use 1h or 1d")
+    if request.line_step_ms and selected:
+        raise InvalidRequest(
+            "line_step_ms", f"cannot be combined with {min(selected)}", "use quota"
+        )
 
 
 def _check_kind(state: State, kind: str) -> None:

@@ -142,11 +142,15 @@ def _list_ancestors(
 ) -> Iterator[quotas_pb2.QuotaUsage]:
     """Yield the hidden quotas above the listed ones, whose budgets apply to them too."""
     state = view.state
+
+    def has_budget(name: str) -> bool:
+        return bool(state.budgets.by_row.get(state.quotas.row(name)))
+
     own = {qualify_workflow(workflow_id, each.name) for each in listed}
     for name in dict.fromkeys(name for each in listed for name in state.tenant_names(each.name)):
         if not view.sees_quota(name) and (record := views.quota(state, name)):
             balances = views.workflow_budgets(state, name, workflow_id) if workflow_id else ()
-            if workflow_id or record.budgets:
+            if workflow_id or any(map(has_budget, state.tenant_names(name))):
                 yield quotas.ancestor_to_proto(record, (b for b in balances if b.workflow in own))
 
 

@@ -100,5 +100,7 @@ def _price(
     zone = request.timezone = request.timezone or prices.timezone or "UTC"
     if request.month:
         request.from_ms, request.until_ms = month_bounds(request.month, zone, reader.now_ms)
+    if request.line_step_ms:
+        return invoices.itemize(reader, view, request, prices)
     days = partial(day_starts, zone=zone) if request.daily else None
     return cost.analyze(reader, view, request, prices, day_starts=days)

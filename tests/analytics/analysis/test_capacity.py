@@ -413,3 +413,38 @@ def test_peaks_of_a_removed_pool_expire_with_the_daily_totals():
     log.at(5 * DAY)
     assert capacity.sizes.since(0) == {}
     assert capacity.demand.since(0) == {}
+
+
+def test_an_unused_node_is_listed_with_the_reason_to_keep_it():
+    fleet = [node("busy", cpu=64_000), node("idle", cpu=96_000), quota("a", cpu=4000)]
+    log = held(fleet, allocate(cpu=4000), until=9 * DAY)
+    assert [(each.node_id, each.kept_because) for each in costs(log).unused_nodes] == [("idle", "")]
+    log.at(9 * DAY, allocate(cpu=1000))
+    (unused,) = costs(log).unused_nodes
+    assert unused.amount == 96 * 24 * 9
+    assert "rejected" in unused.kept_because
+
+
+def test_idle_cost_is_split_by_pool():
+    pool = SetPool("vault", dedicated_to=("a",))
+    log = held([*nodes(1), quota("a"), pool, node("v", cpu=16_000, **in_pool("vault"))])
+    found = [(each.pool, each.amount, each.dedicated_to) for each in costs(log).idle_pools]
+    assert found == [("vault", 32, ["a"]), ("", 16, [])]
+
+
+@pytest.mark.parametrize(("limit", "also"), [(8000, 4), (10_000, 2), (12_000, 0)])
+def test_advice_raises_every_limit_that_binds(limit, also):
+    quotas = [quota("team", cpu=limit), quota("a", "team", cpu=8000)]
+    log = held([*nodes(4), *quotas], allocate(cpu=8000), allocate(cpu=4000, **WAITS))
+    (found,) = causes(log)
+    assert ("quota team" in found.suggestion) == bool(also)
+    assert found.suggestion.endswith(f"by {also or 4} cores")
+    log.at(log.now, quota("team", cpu=limit + also * 1000), quota("a", "team", cpu=12_000))
+    assert log.state.live_count() == 2
+
+
+def test_the_forecast_has_a_shortage_that_a_quota_hides():
+    log = held([*nodes(1), quota("a", cpu=8000)], allocate(cpu=8000), allocate(cpu=2000, **WAITS))
+    assert outlook(log, "cpu").kinds[0].shortages == [
+        "cpu capacity, besides the cpu limit of quota a"
+    ]

@@ -2,11 +2,12 @@
 
 import pytest
 
-from raftalloc.analytics.analysis import trends
+from raftalloc.analytics.analysis import efficiency, trends
 from raftalloc.analytics.rollups.fold import Fold
-from raftalloc.api.v1.analytics_pb2 import TrendsRequest
+from raftalloc.api.v1.analytics_pb2 import EfficiencyRequest, TrendsRequest
 from raftalloc.cli.commands.analyze.records import trend_record
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
+from raftalloc.core.model.commands import MeasureNode
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.analytics.rollups.support import NO_LIMITS
 from tests.core.support.commands import allocate, node
@@ -48,3 +49,14 @@ def test_weekends_are_no_change_on_any_day():
     for days, expected in ((2, None), (4, 0), (7, 0), (10, 0)):
         for end in range(14 * 24, 21 * 24, 31):
             assert series(log, end - days * 24, end)["allocated"]["change_per_day"] == expected
+
+
+def test_measured_load_is_reported_beside_the_allocated_amount():
+    log = RecordedLog(node("n", cpu=8000), allocate(cpu=1000))
+    log.at(0, MeasureNode("n", (("cpu", 1000),), 2 * HOUR_MS))
+    log.at(HOUR)
+    found = log.analyze(trends, TrendsRequest(by="team")).trends
+    means = {each.metric: each.mean for each in found if each.kind and not each.group}
+    assert means == {"capacity": 8, "allocated": 1, "measured": 8}
+    (cpu,) = log.analyze(efficiency, EfficiencyRequest()).kinds
+    assert (cpu.allocated_hours, cpu.measured_hours, cpu.measured_capacity_hours) == (1, 8, 8)

@@ -7,6 +7,7 @@ from decimal import Decimal
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, rollups_pb2
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import InvalidRequest, Unavailable
 from raftalloc.integrations.export import log
 from raftalloc.integrations.export.runner import DestinationUnavailable
@@ -28,6 +29,7 @@ from tests.integrations.export.scenarios import (
     replica,
     set_quota,
 )
+from tests.web.support import call_llm
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 
@@ -409,6 +411,8 @@ def test_the_queries_in_the_guide_return_rows(run, tmp_path, postgres):
             await register(client, pool="batch")
             await set_quota(client, "etl", cpu=4000)
             await allocate(client)
+            await client.throttle.set_limit(build_set_rate_limit_request("openai", requests="9/s"))
+            await call_llm(client, "etl_1", "", input_tokens=9)
             await asyncio.sleep(0.01)  # Usage needs time to accrue.
             await export(postgres_exporter(client, postgres))
 

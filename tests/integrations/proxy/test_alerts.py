@@ -83,14 +83,17 @@ def test_a_team_and_the_operators_are_notified(
 
             assert await asyncio.to_thread(call) == 200
             budget = provider.bill() * 41 / 2
-            await asyncio.to_thread(team.set_quota, budgets={"cost": f"{budget}/month"})
+            await asyncio.to_thread(team.set_quota, budgets={"cost": "100/month"})
             await prometheus.wait_for_data(
                 ["raftalloc_billed_cost_total", "count_over_time(raftalloc:replica:up[1m]) > 2"]
             )
-            # A backup is only overdue after an hour.
-            assert not await prometheus.query('ALERTS{alertname!="RaftallocBackupOverdue"}')
-            assert received == []
+            # The disk is the test machine's, and a backup is only overdue after an hour.
+            assert not await prometheus.query(
+                'ALERTS{alertname!~"Raftalloc(Disk.*|BackupOverdue)"}'
+            )
+            assert [each for each in received if "Disk" not in each[1]] == []
 
+            await asyncio.to_thread(team.set_quota, budgets={"cost": f"{budget}/month"})
             await asyncio.to_thread(spend_until, lambda _: provider.bill() > budget * 88 / 100)
             assert (await expect(team.name, "RaftallocBudgetWarning"))["percent"] == "80"
             team.serve(key="sk-expired-0123456789")

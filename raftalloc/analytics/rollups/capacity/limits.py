@@ -46,6 +46,9 @@ class QuotaLimits:
                 if not self._used[name, kind]:
                     del self._used[name, kind]
 
+    def used(self, name: str, kind: str) -> int:
+        return self._used[name, kind]
+
     def is_firm(self, name: str) -> bool:
         """Return whether a quota's limits are known and cannot be exceeded."""
         quota = self.quotas.get(name)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftalloc.replay.counterfactual.effect import ReplayEffect
 
 CHART_WIDTH_MAX: Final = 100
+_UNUSED_NODES_SHOWN: Final = 20
 _TREND_TEXT_WIDTH: Final = 70
 """The width of a trend's row without its chart."""
 
@@ -79,6 +80,17 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
         "UNIT",
     )
     _table("", columns, rows, empty="Nothing was recorded in this period.")
+    loads = [
+        (
+            each.kind,
+            f"{each.allocated_hours / each.capacity_hours:.0%}",
+            f"{each.measured_hours / each.measured_capacity_hours:.0%}",
+            f"{each.measured_capacity_hours / each.capacity_hours:.0%}",
+        )
+        for each in response.kinds
+        if each.measured_capacity_hours and each.capacity_hours
+    ]
+    _table("Load on the nodes", ("KIND", "ALLOCATED#", "MEASURED#", "COVERED#"), loads)
     sizes = [
         (
             each.agent_type,
@@ -281,6 +293,20 @@ def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
         for each in response.api_usage
     ]
     _table("API usage", ("API", "MODEL", "BILLED", "COUNT#", "ESTIMATED#"), calls)
+    pools = [
+        (each.pool or "(none)", _money(each.amount), ", ".join(each.dedicated_to))
+        for each in response.idle_pools
+    ]
+    if any(each.pool for each in response.idle_pools):
+        _table("Idle by pool", ("POOL", "AMOUNT#", "DEDICATED TO"), pools)
+    nodes = [
+        (each.node_id, each.pool or "-", _money(each.amount), each.kept_because or "(spare)")
+        for each in response.unused_nodes[:_UNUSED_NODES_SHOWN]
+    ]
+    _table("Unused nodes", ("NODE", "POOL", "AMOUNT#", "KEPT BECAUSE"), nodes)
+    if rest := response.unused_nodes[_UNUSED_NODES_SHOWN:]:
+        amount = _money(sum(each.amount for each in rest))
+        output.print_line("", note=f"{len(rest)} more cost {amount}; --json lists them")
     savings = [(_money(each.amount), each.suggestion) for each in response.savings]
     _table("Largest savings", ("AMOUNT#", "SUGGESTION"), savings)
 
