@@ -41,7 +41,8 @@ async def read_cost(client: Client, arguments: Arguments) -> analytics_pb2.CostR
 
 
 async def export_cost(client: Client, arguments: Arguments) -> AsyncIterator[bytes]:
-    """Yield a CSV file with a row for each group. The rows add up to the charged total."""
+    """Yield a CSV file with a row for each group. Without a `search`, they add up to the charged total."""
+    search = take_text(arguments, "search").strip().lower()
     by = arguments.get("by") or "team"
     report = await read_cost(client, arguments)
     period = report.period
@@ -56,6 +57,7 @@ async def export_cost(client: Client, arguments: Arguments) -> AsyncIterator[byt
             *times,
         ]
         for group in report.groups
+        if search in group.group.lower()
     ]
     yield encode_csv([header, *rows])
 

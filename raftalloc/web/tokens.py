@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.analytics.rollups.bills import BILL_MEASURES, Bill, collect_bills
-from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND, MINUTE_MS, OTHERS
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND, MINUTE_MS, MODEL, OTHERS
 from raftalloc.api.v1.rollups_pb2 import RollupsRequest, RollupsResponse
 from raftalloc.core.model.billing import TOKEN_DIMENSIONS
 from raftalloc.core.model.throttle import REQUESTS
@@ -23,6 +23,7 @@ _STEPS_MS: Final = (
     *(minutes * MINUTE_MS for minutes in (1, 2, 5, 10, 30)),
     *(hours * HOUR_MS for hours in (1, 2, 6, 12, 24)),
 )
+_FILTERS: Final = ("provider", "workflow", "team", "agent_type", "agent")
 _MINUTES_KEPT_MS: Final = 7 * DAY_MS
 
 
@@ -32,7 +33,7 @@ async def summarize_use(client: Client, arguments: Arguments) -> dict[str, objec
     `edges_ms` bounds the steps. A workflow's series cover only the hours in which it made calls.
     """
     by = take_text(arguments, "by")
-    filters = {name: take_text(arguments, name) for name in ("provider", "workflow")}
+    filters = {name: take_text(arguments, name) for name in _FILTERS}
     request = parse_message(resolve_start(arguments, "from_ms"), RollupsRequest)
     request.measures[:] = BILL_MEASURES
     request.group_by[:] = [by, KIND]
@@ -41,17 +42,26 @@ async def summarize_use(client: Client, arguments: Arguments) -> dict[str, objec
             request.filters.add(dimension=name, values=[value])
     totals = await client.usage.rollups(request)
     bills = {name: bill for (name, _), bill in _collect(totals).items()}
+    failed = _count_failed(totals)
+    # Rate limits do not record the model, so a failure cannot be attributed to one.
+    failed_by_name = +failed if by != MODEL else Counter[str]()
+    bills |= {name: Bill() for name in failed_by_name.keys() - bills}
     names = sorted(bills, key=lambda n: (-_tokens(bills[n].counts), -bills[n].counts[REQUESTS], n))
     groups = [
         {
             "name": name,
             "counts": bills[name].counts,
             "tokens": _tokens(bills[name].counts),
+            "failed": failed_by_name[name],
             "estimated": max(_tokens(bills[name].estimated), 0),
         }
         for name in names
     ]
-    result: dict[str, object] = {"groups": groups, "warnings": list(totals.warnings)}
+    result: dict[str, object] = {
+        "groups": groups,
+        "failed": max(failed.total(), 0),
+        "warnings": list(totals.warnings),
+    }
     if not groups:
         return result | {"edges_ms": [], "series": []}
     request.from_ms = max(totals.from_ms, totals.first_ms)
@@ -62,6 +72,16 @@ async def summarize_use(client: Client, arguments: Arguments) -> dict[str, objec
         least_ms = max(least_ms, HOUR_MS)
     request.step_ms = next((step for step in _STEPS_MS if step >= least_ms), DAY_MS)
     return result | await _read_series(client, request, names)
+
+
+def _count_failed(totals: RollupsResponse) -> Counter[str]:
+    """Count the calls that a rate limit admitted and the provider did not bill, by group."""
+    failed = Counter[str]()
+    for row in totals.rows:
+        name, dimension = row.group
+        billed, _, _, metered = map(int, row.values)
+        failed[name] += (metered - billed) * (dimension == REQUESTS)
+    return failed
 
 
 async def _narrow_to_calls(client: Client, request: RollupsRequest) -> None:

@@ -10,6 +10,7 @@ import json
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.analytics.rollups.measures import DAY_MS
 from raftalloc.api.v1 import allocator_pb2, events_pb2, rollups_pb2, types_pb2
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.model import rejections
@@ -59,7 +60,26 @@ async def list_workflows(client: Client, arguments: Arguments) -> dict[str, obje
         for row in response.rows
         if row.group[0]
     ]
+    days = await _find_active_days(client, request)
+    for row in rows:
+        row["first_day_ms"], row["last_day_ms"] = days.get(row["name"], (0, 0))
     return {"rows": rows, "warnings": list(response.warnings)}
+
+
+async def _find_active_days(
+    client: Client, request: rollups_pb2.RollupsRequest
+) -> dict[object, tuple[int, int]]:
+    """Return the first and last day (UTC) of each workflow, or nothing if there are too many."""
+    request.step_ms = DAY_MS
+    try:
+        response = await client.usage.rollups(request)
+    except InvalidRequest:
+        return {}
+    days: dict[object, tuple[int, int]] = {}
+    for row in response.rows:
+        first_ms, _ = days.get(row.group[0], (row.start_ms, 0))
+        days[row.group[0]] = first_ms, row.start_ms
+    return days
 
 
 async def describe_work(client: Client, arguments: Arguments) -> dict[str, object]:

@@ -1,5 +1,9 @@
 // Calls to the UI's server. The session ID is kept per origin, so links open signed in.
 
+import { BASE } from "./router.js";
+
+// Several UIs can share an origin under different prefixes.
+const SESSION_KEY = BASE === "/" ? "session" : `session ${BASE}`;
 const UNREACHABLE = {
   code: "Unreachable",
   message: "the UI's server does not respond",
@@ -11,13 +15,13 @@ export const session = {
   /** The reason that the last session or sign-in attempt ended. */
   problem: "",
   get id() {
-    return localStorage.getItem("session");
+    return localStorage.getItem(SESSION_KEY);
   },
 };
 
 /** Posts JSON and returns the raw response. */
 export function post(path, body) {
-  return fetch(`/api/${path}`, {
+  return fetch(`${BASE}api/${path}`, {
     method: "POST",
     headers: { "Content-Type": "application/json", Authorization: `Session ${session.id}` },
     body: JSON.stringify(body),
@@ -52,8 +56,8 @@ export async function signOut() {
 }
 
 function setSession(id, problem) {
-  if (id) localStorage.setItem("session", id);
-  else localStorage.removeItem("session");
+  if (id) localStorage.setItem(SESSION_KEY, id);
+  else localStorage.removeItem(SESSION_KEY);
   session.problem = problem;
   dispatchEvent(new Event("sessionchange"));
 }

@@ -24,6 +24,7 @@ const RATE_BUDGETS = { api_quota: [60, "requests"], query_capacity: [1, "queries
 const NUMBERS = [0, 1, 2, 3].map((digits) => new Intl.NumberFormat("en-US", { maximumFractionDigits: digits }));
 const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 3 });
 const MONEY = new Intl.NumberFormat("en-US", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
+const SMALL_MONEY = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 2 });
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 const TIME = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", ...CLOCK, second: "2-digit" });
 const TICK_TIME = new Intl.DateTimeFormat("en-US", CLOCK);
@@ -35,7 +36,8 @@ const base = (kind) => kind.split(/[.:]/)[0];
 export const unit = (kind) => UNITS[base(kind)]?.[1] ?? "";
 export const isBilled = (kind) => ["cost", "tokens"].includes(base(kind));
 export const compact = (value) => COMPACT.format(value);
-export const money = (value) => MONEY.format(value);
+/** Keeps two significant digits of an amount below a cent, which one call often is. */
+export const money = (value) => (value && Math.abs(value) < 0.01 ? SMALL_MONEY : MONEY).format(value);
 export const time = (ms) => (ms ? TIME.format(ms) : "–");
 export const sum = (rows, pick) => rows.reduce((total, row) => total + pick(row), 0);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;

@@ -1,8 +1,11 @@
 // The URL holds all view state: the page, its filters and the selected time.
 
+/** The path under which the UI is served. It is `/` unless a reverse proxy adds a prefix. */
+export const BASE = new URL("..", import.meta.url).pathname;
+
 export const route = {
   get page() {
-    return location.pathname.slice(1) || "overview";
+    return location.pathname.slice(BASE.length) || "overview";
   },
   get params() {
     return Object.fromEntries(new URLSearchParams(location.search));
@@ -20,7 +23,7 @@ export const now = () => route.at || Date.now();
 export function url(page, params = {}) {
   const entries = Object.entries({ at: route.params.at, ...params }).filter(([, value]) => value);
   const search = new URLSearchParams(entries).toString().replaceAll("%3A", ":");
-  return `/${page === "overview" ? "" : page}${search && "?"}${search}`;
+  return `${BASE}${page === "overview" ? "" : page}${search && "?"}${search}`;
 }
 
 /** Builds a link to this page with some parameters changed. Paging starts again. */

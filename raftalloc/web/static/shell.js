@@ -47,7 +47,7 @@ function sidebar(page) {
   const tool = (name, label, onclick) => h("button.tool", { title: label, "aria-label": label, onclick }, icon(name));
   return h(
     "aside",
-    h("a.brand", { href: url("overview") }, h("img", { src: "/static/icon.svg", alt: "" }), "raftalloc"),
+    h("a.brand", { href: url("overview") }, h("img", { src: "static/icon.svg", alt: "" }), "raftalloc"),
     h("nav", { "aria-label": "Pages" }, SECTIONS.map(([title, names]) => [h("h2", title), names.map(link)])),
     h(
       "div.account",

@@ -6,9 +6,12 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftalloc.client.client import Client
 from raftalloc.telemetry.proxy_metrics import ProxyMetrics
 from raftalloc.tracing import spans
+from raftalloc.web.tokens import summarize_use
 from tests.integrations.llm.support import eventually
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 TRACE_ID = 0x0AF7651916CD43DD8448EB211C80319C
 CALLER_SPAN_ID = 0xB7AD6B7169203331
@@ -77,3 +80,17 @@ def test_a_failed_call_with_a_malformed_traceparent_starts_a_failed_trace(team, 
     assert span.parent is None
     assert not span.status.is_ok
     assert span.attributes["raftalloc.rejection.code"] == "UPSTREAM_UNAUTHENTICATED"
+
+
+def test_the_ui_counts_the_calls_that_failed(team, cluster, on_loop):
+    async def read():
+        async with Client(cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S) as client:
+            arguments = {"last_ms": 3_600_000, "by": "provider", "provider": team.name}
+            groups = (await summarize_use(client, arguments))["groups"]
+            return [(each["counts"]["requests"], each["failed"]) for each in groups]
+
+    team.call()
+    team.serve(key="sk-expired-0123456789")
+    for _ in range(3):
+        team.call()
+    eventually(lambda: on_loop(read()), [(1, 3)])

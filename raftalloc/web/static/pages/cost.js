@@ -1,13 +1,13 @@
 import { h } from "../dom.js";
 import { DAY, capitalize, matches, money, number, period, sum, words } from "../format.js";
 import { setParams } from "../router.js";
-import { queryIfSupported } from "../store.js";
+import { isUnsupported, queryIfSupported } from "../store.js";
 import { actionButton } from "../widgets/actions.js";
 import { chart } from "../widgets/chart.js";
 import { download } from "../widgets/download.js";
 import { filterBox, filterSelect, quotaSelect, rangePicker, select } from "../widgets/inputs.js";
-import { badge, empty, loaded, meter, muted, notes, panel, sentence, tile } from "../widgets/layout.js";
-import { groupLink } from "../widgets/requests.js";
+import { badge, empty, link, loaded, meter, muted, nodeLink, notes, panel, quotaLink, sentence, tile } from "../widgets/layout.js";
+import { groupLink, rowChips, rowFilters } from "../widgets/requests.js";
 import { pagedTable, table } from "../widgets/table.js";
 
 const SET_PRICES = "raftalloc price set cpu=0.04 gpu=3.5 --currency USD";
@@ -22,15 +22,20 @@ export default {
   view({ quota = "", by = "team", q, month, from, to }) {
     const dates = month ? { month } : (from || to) && { from, to };
     const [last_ms, picker] = rangePicker(["24h", "7d", "30d", "90d"], dates ? "" : "30d", NO_PERIOD);
-    const args = { ...(dates || { last_ms }), quota, by };
+    const filters = rowFilters();
+    const whole = { ...(dates || { last_ms }), quota, by };
+    // An older cluster cannot select one row, only a subtree.
+    const isOlder = isUnsupported(queryIfSupported("cost", { ...whole, ...filters }, { daily: true }));
+    const args = isOlder ? { ...whole, quota: filters.agent_type || filters.team || quota } : { ...whole, ...filters };
     const result = queryIfSupported("cost", args, { daily: true });
     const zone = result.data?.timezone || "UTC";
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     return {
       summary: result.data && `${period(result.data.period, zone)} (${zone}), at the prices of the time`,
-      controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost" })),
+      controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost", search: q })),
       content: [
-        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to })),
+        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), rowChips()),
+        isOlder && notes(["this cluster's version cannot select one row, so the amounts are those of the whole quota"]),
         result.data ? report(result.data, by, q) : panel("", loaded(result)),
       ],
     };
@@ -76,7 +81,7 @@ function dailyChart({ groups, day_start_ms, timezone, currency }) {
 }
 
 function report(cost, by, search) {
-  const { groups, total, idle, fleet, unpriced, savings, warnings, api_usage, day_start_ms } = cost;
+  const { groups, total, idle, fleet, unpriced, savings, warnings, api_usage, day_start_ms, idle_pools, unused_nodes } = cost;
   const rows = groups.filter((row) => matches(search, row.group));
   return [
     notes(warnings),
@@ -89,6 +94,8 @@ function report(cost, by, search) {
       : panel("", unpriced.length ? empty("No usage in this period has a price.", SET_PRICES) : empty("Nothing was charged in this period.")),
     api_usage.length > 0 && panel("API usage", apiTable(api_usage)),
     savings.length > 0 && panel("Possible savings", savingTable(savings)),
+    idle_pools.some(({ pool }) => pool) && panel("Idle by pool", idleTable(idle_pools)),
+    unused_nodes.length > 0 && panel("Unused nodes", unusedTable(unused_nodes)),
     unpriced.length > 0 && panel("Usage without a price", unpricedTable(unpriced)),
   ];
 }
@@ -96,7 +103,7 @@ function report(cost, by, search) {
 function groupTable(rows, total, by) {
   const figure = (title, name) => [title, (row) => money(row[name]), "number"];
   return pagedTable(rows, (row) => row.group, [
-    [capitalize(words(by)), (row) => h("span.chips", groupLink(by, row.group), row.incomplete && badge("partly unpriced"), row.estimated > 0 && badge(`${money(row.estimated)} estimated`))],
+    [capitalize(words(by)), (row) => h("span.chips", groupLink(by, row.group, "30d"), row.incomplete && badge("partly unpriced"), row.estimated > 0 && badge(`${money(row.estimated)} estimated`))],
     ["Share", (row) => meter(total, [[row.total, "used"]]), "meter-cell"],
     figure("Allocated", "allocated"),
     figure("Reserved", "reserved"),
@@ -119,6 +126,23 @@ function savingTable(savings) {
     ["Reason", (row) => h("strong", capitalize(words(row.reason)))],
     ["Suggestion", (row) => sentence(row.suggestion)],
     ["Saving", (row) => money(row.amount), "number"],
+  ]);
+}
+
+function idleTable(pools) {
+  return table(pools, (row) => row.pool, [
+    ["Pool", (row) => (row.pool ? link("fleet", { pool: row.pool }, row.pool) : muted("none"))],
+    ["Dedicated to", (row) => h("span.chips", row.dedicated_to.map(quotaLink))],
+    ["Idle", (row) => money(row.amount), "number"],
+  ]);
+}
+
+function unusedTable(nodes) {
+  return table(nodes, (row) => row.node_id, [
+    ["Node", (row) => nodeLink(row.node_id)],
+    ["Pool", (row) => h("bdi.name", row.pool)],
+    ["Kept because", (row) => (row.kept_because ? sentence(row.kept_because) : badge("spare", "good"))],
+    ["Cost", (row) => money(row.amount), "number"],
   ]);
 }
 

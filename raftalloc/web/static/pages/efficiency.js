@@ -34,11 +34,14 @@ function reportedUse(row) {
   return coverage(row) < COVERAGE_MIN ? muted("too few reports") : meter(1, [[row.efficiency, "used"]]);
 }
 
+const measuredLoad = (row) => (row.measured_capacity_hours ? meter(row.measured_capacity_hours, [[row.measured_hours, "used"]]) : muted("–"));
+
 function kindTable(kinds) {
   if (!kinds.length) return empty("There is no usage in this period.", "raftalloc submit cpu=1 --duration 10m");
   return table(kinds, ({ kind }) => kind, [
     ["Kind", kindName],
     ["Allocated, of capacity", (row) => (row.capacity_hours ? meter(row.capacity_hours, [[row.allocated_hours, "used"]]) : muted("–")), "meter-cell small"],
+    kinds.some((row) => row.measured_capacity_hours) && ["Measured load", measuredLoad, "meter-cell small"],
     ["Used, where reported", reportedUse, "meter-cell small"],
     ["Reports cover", (row) => percent(coverage(row)), "number", coverage],
     figure("Allocated", "allocated_hours"),

@@ -50,6 +50,7 @@ function stoppedCallers(limits) {
 function providerPanel([name, limits], use) {
   const { breaker, rate_percent, paused_until_ms, billing_error } = limits[0].provider;
   const isPaused = paused_until_ms > now();
+  const failed = use?.groups?.find((row) => row.name === name)?.failed;
   const problems = [
     ...stopReasons(limits[0].provider),
     ...stoppedCallers(limits),
@@ -60,6 +61,7 @@ function providerPanel([name, limits], use) {
     badge(`breaker ${breaker}`, { closed: "good", open: "bad" }[breaker] ?? "warn"),
     billing_error && badge("blocked", "bad"),
     isPaused && badge("paused", "warn"),
+    failed > 0 && badge(`${count(failed, "failed call")} in the last hour`, "warn"),
   ];
   return panel(title, [bucketTable(limits), problems.map((text) => h("p.note", text))], [recentUse(name, use), problems.length > 0 && resumeAction(name)]);
 }

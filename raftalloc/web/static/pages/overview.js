@@ -1,15 +1,19 @@
 import { h } from "../dom.js";
-import { capitalize, count, duration, number, percent, sortKinds, words } from "../format.js";
+import { DAY, HOUR, capitalize, count, duration, money, number, percent, sortKinds, sum, words } from "../format.js";
 import { atParam, navigate, url } from "../router.js";
-import { query } from "../store.js";
+import { query, queryIfSupported } from "../store.js";
 import { chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, panel, sentence, stacked, tile } from "../widgets/layout.js";
 import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
 import { table } from "../widgets/table.js";
 import { stopReasons } from "./limits.js";
+import { budgetNotices, budgetOwner, budgetTable, ownedBudgets } from "./quota.js";
+import { rateCharts } from "./tokens.js";
 
 const QUEUE_ROWS = 6;
+const BUDGET_ROWS = 12;
+const FAILED_SHARE = 0.1;
 const OFFSET_WARNING_MS = 30_000;
 const REGISTER = "raftalloc node register box cpu=16 memory=64";
 
@@ -23,6 +27,23 @@ export default {
     const trends = query("trends", { last_ms });
     const hasChart = trends.data?.trends.some(({ metric }) => metric === "capacity");
     const more = (page, text) => h("a", { href: url(page) }, text);
+    const spending = readSpending();
+    // A cluster that only meters API calls has no fleet to describe.
+    const hasFleet = !spending.hasCalls || utilization.data?.nodes_total > 0 || utilization.data?.active_allocations > 0;
+    const bottleneck = panel("Top bottleneck", loaded(query("bottlenecks", { last_ms }), topBottleneck), more("bottlenecks", "All bottlenecks"));
+    const fleet = () => [
+      tiles(utilization.data, replicas.data),
+      h("div.grid.main-side", panel("Utilization", loaded(trends, history), hasChart && muted("Click a time to see the fleet as it was")), bottleneck),
+      h(
+        "div.grid",
+        panel(
+          "Capacity",
+          loaded(utilization, ({ kinds }) => (kinds.length ? capacityTable(kinds) : empty("No nodes are registered.", REGISTER))),
+          legend([["used", "allocated"], ["reserved", "reserved"]]),
+        ),
+        panel("Next in the queue", loaded(query("queue", { without_estimates: true }), queueHead), more("queue", "Causes and start times")),
+      ),
+    ];
     return {
       summary: cluster && `Cluster ${cluster.cluster_id}, version ${cluster.version}`,
       controls: picker,
@@ -30,26 +51,52 @@ export default {
         pauseNotice(replicas.data),
         problemNotice(replicas.data),
         providerNotices(query("limits").data?.limits ?? []),
-        tiles(utilization.data, replicas.data),
-        h(
-          "div.grid.main-side",
-          panel("Utilization", loaded(trends, history), hasChart && muted("Click a time to see the fleet as it was")),
-          panel("Top bottleneck", loaded(query("bottlenecks", { last_ms }), topBottleneck), more("bottlenecks", "All bottlenecks")),
-        ),
-        h(
-          "div.grid",
-          panel(
-            "Capacity",
-            loaded(utilization, ({ kinds }) => (kinds.length ? capacityTable(kinds) : empty("No nodes are registered.", REGISTER))),
-            legend([["used", "allocated"], ["reserved", "reserved"]]),
-          ),
-          panel("Next in the queue", loaded(query("queue", { without_estimates: true }), queueHead), more("queue", "Causes and start times")),
-        ),
+        failureNotices(spending.lastHour),
+        budgetNotices(spending.budgets.slice(0, BUDGET_ROWS)),
+        spending.hasCalls && spendingTiles(spending),
+        spending.budgets.length > 0 && panel("Budgets", budgetTable(spending.budgets.slice(0, BUDGET_ROWS), ["Quota", budgetOwner]), spending.budgets.length > BUDGET_ROWS && more("forecast", `All ${number(spending.budgets.length)}`)),
+        hasFleet ? fleet() : [spending.use?.groups.length > 0 && rateCharts(spending.use), bottleneck],
         panel("Replicas", loaded(replicas, replicaTable)),
       ],
     };
   },
 };
+
+/** Returns every budget that the caller can see or is bound by, the most urgent first, and its API use. */
+function readSpending() {
+  const { quotas = [], ancestors = [] } = query("quotas", { with_implicit: true }).data ?? {};
+  const urgency = (row) => (row.refused_ms > 0) + row.spent_unit_s / (row.budget.amount_unit_s || 1);
+  const budgets = [...quotas.flatMap((each) => ownedBudgets(each)), ...ancestors.flatMap((each) => ownedBudgets(each, true))];
+  const use = query("tokens", { last_ms: 30 * DAY, by: "provider" }).data;
+  const hasCalls = use?.groups.length > 0;
+  return {
+    budgets: budgets.sort((a, b) => urgency(b) - urgency(a)),
+    use,
+    hasCalls,
+    cost: hasCalls && queryIfSupported("cost", { by: "team" }, { month: "this" }).data,
+    lastHour: hasCalls && query("tokens", { last_ms: HOUR, by: "provider" }).data,
+  };
+}
+
+function spendingTiles({ use, cost }) {
+  const tokens = url("tokens", { range: "30d" });
+  return h(
+    "div.tiles",
+    tile("Cost this month", cost ? money(cost.total) : "–", cost && [cost.currency, cost.unpriced.length > 0 && " plus unpriced usage"], url("cost", { month: "this" })),
+    tile("Tokens", number(sum(use.groups, (row) => row.tokens)), "in the last 30 days", tokens),
+    tile("API calls", number(sum(use.groups, (row) => row.counts.requests ?? 0)), use.failed ? `and ${number(use.failed)} that failed` : "in the last 30 days", tokens),
+  );
+}
+
+function failureNotices(use) {
+  const notice = ({ name, failed, counts }) => {
+    const calls = failed + (counts.requests ?? 0);
+    const text = `${number(failed)} of ${count(calls, "call")} failed in the last hour.`;
+    return failed > FAILED_SHARE * calls && h("p.note", { role: "status" }, h("strong", link("tokens", { provider: name, range: "1h" }, name), ": "), text);
+  };
+  const notices = (use?.groups ?? []).map(notice).filter(Boolean);
+  return notices.length > 0 && h("div.notices", notices);
+}
 
 function pauseNotice(replicas) {
   const status = replicas?.find((replica) => replica.status?.role === "leader")?.status;

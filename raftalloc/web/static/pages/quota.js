@@ -1,12 +1,14 @@
 import { h } from "../dom.js";
-import { budget, capitalize, count, duration, number, percent, unit, words } from "../format.js";
-import { url } from "../router.js";
+import { HOUR, budget, capitalize, count, duration, number, percent, relative, unit, words } from "../format.js";
+import { now, url } from "../router.js";
 import { queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
 import { empty, facts, fullTime, link, loaded, moment, muted, panel, quotaLink } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { table } from "../widgets/table.js";
 import { budgetMeter, quotaBadges, usageColumns, usageLegend, withFleetCapacity } from "./quotas.js";
+
+const REFUSAL_MS = HOUR;
 
 export default {
   title: "Quota",
@@ -19,7 +21,9 @@ export default {
     const fleet = queryAt("utilization").data;
     const offered = [...(fleet?.kinds ?? []), ...quota.kinds].map(({ kind }) => kind);
     offered.push(...(fleet?.gpu_models ?? []).map(modelKind).filter((kind) => /^gpu:[a-z0-9./-]+$/.test(kind)));
-    const waiting = queryAt("quotas", { with_implicit: true }).data?.waiting_counts[name];
+    const listing = queryAt("quotas", { with_implicit: true }).data;
+    const waiting = listing?.waiting_counts[name];
+    const binding = bindingBudgets(quota, listing);
     const reason = obstacle("manage_quotas", { quota: name });
     return {
       title: name,
@@ -31,8 +35,9 @@ export default {
         actionButton("Edit", reason, () => editQuota(result.data, offered)),
       ],
       content: [
+        budgetNotices(binding),
         panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
-        h("div.grid.main-side", panel("Budgets", budgets(quota)), panel("Settings", settingList(quota, settings))),
+        h("div.grid.main-side", panel("Budgets", budgets(name, binding)), panel("Settings", settingList(quota, settings))),
         quota.workflows_count > 0 && panel("Workflow budgets", workflows(quota), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
       ],
     };
@@ -46,9 +51,41 @@ function usage({ kinds }) {
   return table(kinds, ({ kind }) => kind, [["Kind", ({ kind }) => [h("strong", kind), " ", muted(unit(kind))]], ...usageColumns((row) => row)]);
 }
 
-function budgets(quota) {
-  if (!quota.budgets.length) return empty("This quota has no budget.", "raftalloc quota update NAME --budget gpu=100h/month");
-  return budgetTable(quota.budgets);
+/** Returns a quota's budgets, each with the name of its quota and whether the caller may open that. */
+export const ownedBudgets = (quota, isHidden = false) => quota.budgets.map((row) => ({ ...row, quota: quota.agent_type, isHidden }));
+
+/** Returns the budgets of a quota and of those above it, which bind it too. */
+function bindingBudgets(quota, { quotas = [], ancestors = [] } = {}) {
+  const parent = quotas.find((each) => each.agent_type === quota.parent);
+  const above = parent ? bindingBudgets(parent, { quotas, ancestors }) : hiddenBudgets(quota.parent, ancestors);
+  return [...ownedBudgets(quota), ...above];
+}
+
+function hiddenBudgets(name, ancestors) {
+  const quota = ancestors.find((each) => each.agent_type === name);
+  return quota ? [...ownedBudgets(quota, true), ...hiddenBudgets(quota.parent, ancestors)] : [];
+}
+
+export const budgetOwner = (row) => (row.isHidden ? h("bdi.name", row.quota) : quotaLink(row.quota));
+
+/** Says which budgets refuse work or have passed a warning threshold. */
+export function budgetNotices(rows) {
+  const notice = (row) => {
+    const { kind, amount_unit_s, warnings } = row.budget;
+    const share = amount_unit_s ? row.spent_unit_s / amount_unit_s : 1;
+    const isRefusing = row.refused_ms > now() - REFUSAL_MS;
+    if (!isRefusing && share * 1000 < Math.min(...warnings, 1000)) return null;
+    const state = isRefusing ? `refused work ${relative(Math.min(row.refused_ms, now()))}` : `is ${percent(share)} spent`;
+    const outlook = !isRefusing && share < 1 && row.spent_at_ms > 0 && ` It is expected to run out ${relative(Math.max(row.spent_at_ms, now()))}.`;
+    return h("p.note", { role: "status" }, h("strong", `The ${kind} budget of `, h("bdi", row.quota), ` ${state}.`), outlook, ` It renews ${relative(row.ends_ms)}.`);
+  };
+  const notices = rows.map(notice).filter(Boolean);
+  return notices.length > 0 && h("div.notices", notices);
+}
+
+function budgets(name, rows) {
+  if (!rows.length) return empty("No budget applies to this quota.", "raftalloc quota update NAME --budget gpu=100h/month");
+  return budgetTable(rows, rows.some((row) => row.quota !== name) && ["Quota", budgetOwner]);
 }
 
 function workflows(quota) {
@@ -66,7 +103,7 @@ export function budgetTable(rows, ...leading) {
     ["Budget", (row) => [h("strong", row.budget.kind), " ", muted(`per ${period(row.budget)}`)]],
     ["Spent", (row) => budgetMeter(row), "meter-cell"],
     ["", spent, "number"],
-    ["Runs out", (row) => (row.left_unit_s <= 0 ? "exhausted" : moment(row.spent_at_ms)), "number"],
+    ["Runs out", (row) => (row.left_unit_s <= 0 ? "exhausted" : moment(row.spent_at_ms && Math.max(row.spent_at_ms, now()))), "number"],
     ["Renews", (row) => moment(row.ends_ms), "number"],
   ]);
 }

@@ -20,13 +20,14 @@ export default {
     // An older cluster matches only whole names.
     const held = (isUnsupported(find("search")) ? ["agent_id", "workflow_id"] : ["search"]).map(find);
     const workflows = query("workflows", { last_ms: 7 * DAY, under: "" });
+    const callers = query("tokens", { last_ms: 30 * DAY, by: "agent" });
     const ended = query("history", { last_ms: DAY, search: q, ended_only: true, page_size: RESULTS_MAX });
     const [lookup, byId] = /^\d{1,16}$/.test(q) ? findAllocation(q) : [{ data: null }];
     const found = [byId, ...held.flatMap((result) => result.data?.allocations ?? [])].filter(Boolean);
     const allocations = [...new Map(found.map((each) => [rowKey(each), each])).values()];
-    const names = (title, page, candidates = [], toLink) => {
+    const names = (title, page, candidates = [], toLink, params = {}) => {
       const hits = [...new Set(candidates)].filter((name) => matches(q, name));
-      const more = hits.length > RESULTS_MAX && link(page, { q }, `All ${number(hits.length)}`);
+      const more = hits.length > RESULTS_MAX && link(page, { q, ...params }, `All ${number(hits.length)}`);
       return hits.length > 0 && panel(title, h("div.links", hits.slice(0, RESULTS_MAX).map(toLink)), more);
     };
     const panels = [
@@ -35,12 +36,13 @@ export default {
       names("Pools", "fleet", pools?.pools.map((pool) => pool.spec.name), (pool) => link("fleet", { pool }, pool)),
       names("Quotas", "quotas", quotas.data?.quotas.map((quota) => quota.agent_type), quotaLink),
       names("Workflows", "workflows", workflows.data?.rows.map(({ name }) => name), workflowLink),
+      names("API callers", "cost", callers.data?.groups.map(({ name }) => name), (agent) => link("cost", { agent, by: "model" }, agent), { by: "agent" }),
       names("Reservations", "reservations", reservations?.reservations.map((each) => each.workflow_id), (name) => link("reservations", { q: name }, name)),
       names("Rate limits", "limits", limits?.limits.map(({ limit }) => limit.name), (name) => link("limits", { q: name }, name)),
       allocations.length > 0 && panel("Allocations", allocationTable(allocations), allocations.length >= RESULTS_MAX && link("allocations", { q }, "All")),
       ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(ended.data.rows.slice(0, RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
     ];
-    const isLoading = [...results, quotas, providers, ...held, lookup, workflows, ended].some((result) => result.data === undefined && !result.error);
+    const isLoading = [...results, quotas, providers, ...held, lookup, workflows, callers, ended].some((result) => result.data === undefined && !result.error);
     const nothing = isLoading ? loaded({}) : empty("Nothing that you can see matches.");
     return { title: `Search: ${q}`, content: panels.some(Boolean) ? panels : panel("", nothing) };
   },

@@ -12,7 +12,7 @@ export function signInPage() {
   return h(
     "form.sign-in.panel",
     { onsubmit },
-    h("h1.brand", h("img", { src: "/static/icon.svg", alt: "" }), "raftalloc"),
+    h("h1.brand", h("img", { src: "static/icon.svg", alt: "" }), "raftalloc"),
     location.protocol === "http:" && h("p", "Open the link that ", h("code", "raftalloc ui"), " printed, or use a token."),
     field("Token", h("input", { name: "token", type: "password", required: true, autocomplete: "off", autofocus: true })),
     session.problem && problem({ message: session.problem }),

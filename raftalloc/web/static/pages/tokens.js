@@ -4,7 +4,7 @@ import { query } from "../store.js";
 import { chart } from "../widgets/chart.js";
 import { filterBox, filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
 import { empty, loaded, meter, muted, notes, panel, tile } from "../widgets/layout.js";
-import { groupLink } from "../widgets/requests.js";
+import { groupLink, rowChips, rowFilters } from "../widgets/requests.js";
 import { pagedTable } from "../widgets/table.js";
 
 const GROUPINGS = ["agent_type", "team", "agent", "workflow", "model", "provider"];
@@ -20,7 +20,7 @@ export default {
   shortcut: "k",
   view({ quota = "", provider = "", by = GROUPINGS[0], q }) {
     const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d", "30d", "90d"], "24h");
-    const result = query("tokens", { last_ms, under: quota, provider, by });
+    const result = query("tokens", { last_ms, under: quota, provider, by, ...rowFilters() });
     const providers = new Set(query("limits").data?.limits.map(({ limit }) => limit.name));
     const use = result.data?.groups.length > 0 && result.data;
     const nothing = ({ warnings }) => [empty("No rate limiter reported a call in this period.", "raftalloc limit set openai requests=500/min"), notes(warnings)];
@@ -31,6 +31,7 @@ export default {
         quotaSelect(),
         filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])),
         picker,
+        rowChips(),
       ],
       content: use ? report(use, by, q) : panel("", loaded(result, nothing)),
     };
@@ -42,7 +43,7 @@ function report(use, by, search) {
   const total = (label, value) => tile(label, number(value), `${number(value / minutes)} per minute on average`);
   return [
     notes(use.warnings),
-    h("div.tiles", total("Tokens", sum(use.groups, (row) => row.tokens)), total("Requests", sum(use.groups, requests))),
+    h("div.tiles", total("Tokens", sum(use.groups, (row) => row.tokens)), total("Requests", sum(use.groups, requests)), use.failed > 0 && total("Failed calls", use.failed)),
     rateCharts(use),
     panel(`By ${words(by)}`, tokenTable(use.groups, by, search), filterBox("q", "Filter by name")),
   ];
@@ -66,9 +67,10 @@ export function tokenTable(groups, by, search) {
   const total = sum(groups, (row) => row.tokens);
   const figure = (title, pick) => groups.some(pick) && [title, (row) => number(pick(row)), "number", pick];
   return pagedTable(groups.filter((row) => matches(search, row.name)), (row) => row.name, [
-    [capitalize(words(by)), (row) => groupLink(by, row.name), "", (row) => row.name],
+    [capitalize(words(by)), (row) => groupLink(by, row.name, "24h"), "", (row) => row.name],
     ["Share of tokens", (row) => meter(total, [[row.tokens, "used"]]), "meter-cell"],
     figure("Requests", requests),
+    figure("Failed", (row) => row.failed),
     ...Object.entries(DIMENSIONS).map(([title, names]) => figure(title, (row) => sum(names, (name) => row.counts[name] ?? 0))),
     ["Tokens", (row) => h("strong", number(row.tokens)), "number"],
     figure("Of which estimated", (row) => row.estimated),

@@ -12,6 +12,7 @@ const STYLES = {
   allocated: { color: "series-0", filled: true },
   reserved: { color: "series-3" },
   pending: { color: "series-2" },
+  measured: { color: "series-1" },
   capacity: { color: "muted", dashed: true },
 };
 

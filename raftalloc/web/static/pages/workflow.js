@@ -1,10 +1,10 @@
 import { h } from "../dom.js";
-import { DAY, count, duration, isBilled, money, number, sum, time, words } from "../format.js";
-import { url } from "../router.js";
-import { query } from "../store.js";
-import { rangePicker } from "../widgets/inputs.js";
+import { DAY, count, duration, isBilled, money, number, period, sum, time, words } from "../format.js";
+import { route, url } from "../router.js";
+import { query, queryIfSupported } from "../store.js";
+import { filterChip, rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
-import { agentLink, demand, outcome } from "../widgets/requests.js";
+import { agentLink, demand, outcome, pickParams, rowChips, rowFilters } from "../widgets/requests.js";
 import { pagedTable, table } from "../widgets/table.js";
 import { timeline } from "../widgets/timeline.js";
 import { budgetTable } from "./quota.js";
@@ -18,15 +18,19 @@ export default {
   parent: "workflows",
   view({ id }) {
     if (!id) return { content: panel("", empty("Choose a workflow on the Workflows page.")) };
-    const [last_ms, picker] = rangePicker(["24h", "7d", "30d", "90d"], "90d");
+    const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d", "30d", "90d"], "90d", { month: "", from: "", to: "" });
+    // A link from a report keeps its selection, so that the amount is the one that was clicked.
+    const { quota, provider } = route.params;
+    const dates = pickParams(["month", "from", "to"]);
+    const hasDates = Object.keys(dates).length > 0;
     const work = query("work", { last_ms, workflow_id: id });
-    const use = query("tokens", { last_ms, workflow: id, by: "model" });
-    const cost = query("cost", { last_ms, workflow: id, by: "kind" });
+    const use = query("tokens", { last_ms, workflow: id, by: "model", under: quota, provider, ...rowFilters() });
+    const cost = queryIfSupported("cost", { ...(hasDates ? dates : { last_ms }), workflow: id, by: "kind", quota }, rowFilters());
     const budgets = budgetPanel(id, last_ms);
     if (!work.data) return { title: id, controls: picker, content: panel("", loaded(work)) };
     const { rows, now_ms, warnings } = work.data;
     if (!rows.length && !use.data?.groups.length && !cost.data?.groups.length) {
-      const nothing = () => [empty(`Nothing that you can see used this workflow in the last ${count(last_ms / DAY, "day")}.`), notes(warnings)];
+      const nothing = () => [empty(`Nothing that you can see used this workflow in the last ${last_ms < DAY ? duration(last_ms) : count(last_ms / DAY, "day")}.`), notes(warnings)];
       return { title: id, controls: picker, content: panel("", loaded(use, nothing)) };
     }
     const state = ["LIVE", "WAITING"].find((each) => rows.some((row) => row.state === each));
@@ -35,13 +39,13 @@ export default {
       title: id,
       badges: rows.length > 0 && badge(state ?? "ended"),
       summary: rows.length > 0 && `${time(submitted(rows[0]))} to ${state ? "now" : time(Math.max(...rows.map((row) => row.ended_ms)))}`,
-      controls: [state && h("a.button", { href: url("allocations", { workflow_id: id }) }, "Live and waiting"), picker],
+      controls: [state && h("a.button", { href: url("allocations", { workflow_id: id }) }, "Live and waiting"), filterChip("quota", "Quota"), filterChip("provider", "Provider"), rowChips(), picker],
       content: [
         tiles(rows, now_ms, use.data, cost.data),
         budgets,
         panel("Timeline", [rows.length ? workTable(rows, now_ms, picture) : picture([]), notes(warnings)], legend(COLORS)),
         panel("LLM usage", loaded(use, ({ groups }) => (groups.length ? tokenTable(groups, "model") : empty("No API call names this workflow.")))),
-        panel(["Cost ", muted(cost.data?.currency)], loaded(cost, (report) => [costTable(report), notes(report.warnings)])),
+        panel(["Cost ", muted(cost.data?.currency)], loaded(cost, (report) => [costTable(report), notes(report.warnings)]), hasDates && cost.data && muted(period(cost.data.period, cost.data.timezone))),
       ],
     };
   },

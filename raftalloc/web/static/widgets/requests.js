@@ -4,6 +4,7 @@ import { h } from "../dom.js";
 import { MINUTE, capitalize, count, duration, number, words } from "../format.js";
 import { now, route } from "../router.js";
 import { allocationAction } from "./actions.js";
+import { filterChip } from "./inputs.js";
 import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink, quotaLink, resources, stacked } from "./layout.js";
 import { pagedTable, table } from "./table.js";
 
@@ -31,13 +32,25 @@ export const job = ({ labels = {} }) =>
   labels["run.user"] && h("span", h("bdi", labels["run.user"]), ": ", h("bdi", labels["run.program"] ?? ""));
 export const rowKey = (allocation) => `${allocation.id} ${allocation.state === "WAITING"}`;
 
-/** Links a row of a report to its parts: a team's agent types, their workflows, and one workflow. */
-export function groupLink(by, name) {
-  const finer = { team: { quota: name, by: "agent_type" }, agent_type: { quota: name, by: "workflow" } }[by];
+/** The filters by which a link selects one row of a report, each with its label. */
+export const ROW_FILTERS = { team: "Team", agent_type: "Agent type", agent: "Agent" };
+const FINER = { team: "agent_type", agent_type: "workflow", agent: "model" };
+
+export const pickParams = (names) => Object.fromEntries(names.filter((name) => route.params[name]).map((name) => [name, route.params[name]]));
+export const rowFilters = () => pickParams(Object.keys(ROW_FILTERS));
+export const rowChips = () => Object.entries(ROW_FILTERS).map(([name, label]) => filterChip(name, label));
+
+/** Links a row of a report to its parts. The period and filters stay, so the parts add up to the row. */
+export function groupLink(by, name, defaultRange) {
   const text = h("strong.name", h("bdi", name || "(none)"));
   if (["", "(none)", "(others)"].includes(name)) return text;
-  if (finer) return link(route.page, { ...route.params, after: "", q: "", ...finer }, name);
-  return by === "workflow" ? workflowLink(name) : by === "agent" ? agentLink(name) : text;
+  if (FINER[by]) {
+    // The rollups cannot split an agent's use by workflow.
+    const finer = route.params.agent ? "model" : FINER[by];
+    return link(route.page, { ...route.params, after: "", q: "", [by]: name, by: finer }, name);
+  }
+  const selection = pickParams(["range", "month", "from", "to", "quota", "team", "agent_type", "provider"]);
+  return by === "workflow" ? link("workflow", { id: name, range: defaultRange, ...selection }, name) : text;
 }
 
 /** Shows a state or end reason. A holder that releases on notice was still preempted. */

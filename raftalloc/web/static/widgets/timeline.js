@@ -19,7 +19,7 @@ export function timeline({ first, last, now, lanes }) {
     return h("div.lane", { key }, label, h("div.track", lines, shown.length ? shown.map(bar) : h("small", note)));
   };
   const axis = marks.map((ms) => h("span", at(ms), tick(ms)));
-  return h("div.scroll", h("div.timeline", h("div.lane.axis", h("span"), h("div.track", axis)), lanes.map(lane)));
+  return h("div.scroll", { tabindex: 0, role: "group", "aria-label": "Timeline" }, h("div.timeline", h("div.lane.axis", h("span"), h("div.track", axis)), lanes.map(lane)));
 }
 
 /** Returns round local times between two timestamps. */
