@@ -689,7 +689,10 @@ def proxy() -> Json:
         Panel(
             "Responses",
             "Calls per second by status. A code marks an error of the proxy's own.",
-            {"{{upstream}} {{status}} {{code}}": responses("upstream, status, code")},
+            {
+                "{{upstream}} {{status}}": responses("upstream, status", 'code=""'),
+                "{{upstream}} {{status}} {{code}}": responses("upstream, status, code", 'code!=""'),
+            },
             "reqps",
         ),
         Panel(

@@ -37,7 +37,7 @@ _WORDING: Final = {
         "{kind} that quota {name} may borrow",
         "raise the nominal quota by {amount}",
     ),
-    blockers.BUDGET: ("{kind} budget of quota {name}", "raise the budget, or shorten durations"),
+    blockers.BUDGET: ("{kind} budget of quota {name}", "raise the budget, or spend less"),
     blockers.RATE_LIMIT: ("{kind} rate limit of {name}", "raise the rate, or spread the calls"),
     blockers.PROVIDER_HEALTH: ("provider {name} ({kind})", "see `raftalloc limit show`"),
     blockers.NODE_LOAD: (
