@@ -4,7 +4,7 @@ import { atParam, navigate, url } from "../router.js";
 import { query, queryIfSupported } from "../store.js";
 import { chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
-import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, panel, sentence, stacked, tile } from "../widgets/layout.js";
+import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
 import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
 import { table } from "../widgets/table.js";
 import { stopReasons } from "./limits.js";
@@ -50,9 +50,11 @@ export default {
       content: [
         pauseNotice(replicas.data),
         problemNotice(replicas.data),
-        providerNotices(query("limits").data?.limits ?? []),
-        failureNotices(spending.lastHour),
-        budgetNotices(spending.budgets.slice(0, BUDGET_ROWS)),
+        noticeList([
+          ...providerNotices(query("limits").data?.limits ?? []),
+          ...failureNotices(spending.lastHour),
+          ...budgetNotices(spending.budgets.slice(0, BUDGET_ROWS)),
+        ]),
         spending.hasCalls && spendingTiles(spending),
         spending.budgets.length > 0 && panel("Budgets", budgetTable(spending.budgets.slice(0, BUDGET_ROWS), ["Quota", budgetOwner]), spending.budgets.length > BUDGET_ROWS && more("forecast", `All ${number(spending.budgets.length)}`)),
         hasFleet ? fleet() : [spending.use?.groups.length > 0 && rateCharts(spending.use), bottleneck],
@@ -94,8 +96,7 @@ function failureNotices(use) {
     const text = `${number(failed)} of ${count(calls, "call")} failed in the last hour.`;
     return failed > FAILED_SHARE * calls && h("p.note", { role: "status" }, h("strong", link("tokens", { provider: name, range: "1h" }, name), ": "), text);
   };
-  const notices = (use?.groups ?? []).map(notice).filter(Boolean);
-  return notices.length > 0 && h("div.notices", notices);
+  return (use?.groups ?? []).map(notice);
 }
 
 function pauseNotice(replicas) {
@@ -130,8 +131,7 @@ function providerNotices(limits) {
     const breaker = provider.breaker !== "closed" && `The circuit breaker is ${words(provider.breaker)}. `;
     return reason && h("p.note", { role: "status" }, h("strong", link("limits", { q: name }, name), ": ", breaker), reason);
   };
-  const notices = [...Map.groupBy(limits, ({ limit }) => limit.name)].map(notice).filter(Boolean);
-  return notices.length > 0 && h("div.notices", notices);
+  return [...Map.groupBy(limits, ({ limit }) => limit.name)].map(notice);
 }
 
 function tiles(totals, replicas) {

@@ -3,7 +3,7 @@ import { HOUR, budget, capitalize, count, duration, number, percent, relative, u
 import { now, url } from "../router.js";
 import { queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
-import { empty, facts, fullTime, link, loaded, moment, muted, panel, quotaLink } from "../widgets/layout.js";
+import { empty, facts, fullTime, link, loaded, moment, muted, noticeList, panel, quotaLink } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { table } from "../widgets/table.js";
 import { budgetMeter, quotaBadges, usageColumns, usageLegend, withFleetCapacity } from "./quotas.js";
@@ -35,7 +35,7 @@ export default {
         actionButton("Edit", reason, () => editQuota(result.data, offered)),
       ],
       content: [
-        budgetNotices(binding),
+        noticeList(budgetNotices(binding)),
         panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
         h("div.grid.main-side", panel("Budgets", budgets(name, binding)), panel("Settings", settingList(quota, settings))),
         quota.workflows_count > 0 && panel("Workflow budgets", workflows(quota), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
@@ -79,8 +79,7 @@ export function budgetNotices(rows) {
     const outlook = !isRefusing && share < 1 && row.spent_at_ms > 0 && ` It is expected to run out ${relative(Math.max(row.spent_at_ms, now()))}.`;
     return h("p.note", { role: "status" }, h("strong", `The ${kind} budget of `, h("bdi", row.quota), ` ${state}.`), outlook, ` It renews ${relative(row.ends_ms)}.`);
   };
-  const notices = rows.map(notice).filter(Boolean);
-  return notices.length > 0 && h("div.notices", notices);
+  return rows.map(notice);
 }
 
 function budgets(name, rows) {

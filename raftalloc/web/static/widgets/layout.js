@@ -45,6 +45,8 @@ export const sentence = (text) => capitalize(text).split("`").map((part, positio
 
 export const notes = (texts) => texts.map((text) => h("p.note", sentence(text)));
 
+export const noticeList = (notices) => notices.some(Boolean) && h("div.notices", notices);
+
 /** Shows [label, value] pairs, leaving out the empty ones. */
 export function facts(pairs) {
   const shown = pairs.filter((pair) => pair && pair[1]);
