@@ -55,7 +55,7 @@ def bills(reader: Reader, price_list: bytes) -> object:
     for month in ("last", "this"):
         from_ms, until_ms = month_bounds(month, zone, reader.now_ms)
         for key, line in invoices.read_month(reader, max(0, from_ms), until_ms, prices).items():
-            labels = (month_name(from_ms, zone), *key)
+            labels = (month_name(from_ms, zone), *(each or cost.NO_GROUP for each in key))
             usage = line.usage - line.estimated_usage
             samples.append((labels, usage, line.cost - line.estimated_cost, line.estimated_cost))
     return samples
