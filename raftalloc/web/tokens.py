@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.analytics.rollups.bills import BILL_MEASURES, Bill, collect_bills
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND, MINUTE_MS, MODEL, OTHERS
 from raftalloc.api.v1.rollups_pb2 import RollupsRequest, RollupsResponse
-from raftalloc.core.model.billing import TOKEN_DIMENSIONS
+from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
 from raftalloc.core.model.throttle import REQUESTS
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.history import resolve_start
@@ -132,7 +132,8 @@ def _collect(response: RollupsResponse, step_ms: int = 0) -> dict[tuple[str, int
     """Return the bills by group and step number."""
     rows = defaultdict(list)
     for row in response.rows:
-        *name, dimension = row.group
+        *name, stored = row.group
+        dimension = COSTED.get(stored, stored)
         values = [int(value) for value in row.values]
         rows[step_ms and row.start_ms // step_ms].append(((*name, "", "", dimension), values))
     bills: dict[tuple[str, int], Bill] = defaultdict(Bill)

@@ -16,6 +16,7 @@ from raftalloc.analytics.rollups.measures import HOUR_MS, KIND, MINUTE_MS, PATH,
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
 from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.periods import COST, TOKENS, budget_unit
 from raftalloc.core.model.pricing import SCALED_PER_PICO, PriceTable
@@ -115,4 +116,5 @@ class _Ledger:
 def _counts_against(budget: BudgetBalance, provider: str, dimension: str) -> bool:
     if dimension == REQUESTS:
         return provider in budget.providers
-    return dimension.endswith(TOKENS) and budget.kind in (TOKENS, f"{TOKENS}.{provider}")
+    is_tokens = COSTED.get(dimension, dimension) in TOKEN_DIMENSIONS
+    return is_tokens and budget.kind in (TOKENS, f"{TOKENS}.{provider}")

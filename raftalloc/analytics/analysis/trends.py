@@ -18,7 +18,7 @@ from raftalloc.analytics.rollups.capacity.peaks import ALLOCATED
 from raftalloc.analytics.rollups.measures import DAY_MS, KIND, OTHERS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import TOKEN_DIMENSIONS
+from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
 from raftalloc.core.model.quantities import display_unit, unit_scale
 from raftalloc.core.model.throttle import REQUESTS
 from raftalloc.errors import InvalidRequest
@@ -143,7 +143,7 @@ def _outcome_trends(history: History, step_ms: int) -> Iterator[analytics_pb2.Tr
 def _api_trends(history: History, step_ms: int) -> Iterator[analytics_pb2.Trend]:
     steps = history.steps(BILL_MEASURES, (KIND,), step_ms)
     bills = collect_bills(
-        ((str(step), "", "", dimension), values)
+        ((str(step), "", "", COSTED.get(dimension, dimension)), values)
         for (dimension,), totals in steps.groups.items()
         for step, values in enumerate(totals.T.tolist())
     )
