@@ -545,11 +545,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
     times += [item.withdraw_ms for item in state.queue.requests.values()]
     heads = [bucket.head for bucket in work.counted(state.queue.buckets.by_key.values(), _ROW_COST)]
     pending = state.queue.requests
-    times += [
-        state.queue.ageing_due_ms(pending[subject_id])
-        for subject_id in heads
-        if subject_id in pending
-    ]
+    times += [state.current_deadline(TimerType.AGE, subject_id) for subject_id in heads]
     times += [
         state.queue.search_due_ms(pending[subject_id])
         for subject_id in (*heads, *filter(state.has_firm_claim, state.planned_starts.claims))

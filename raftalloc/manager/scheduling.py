@@ -44,7 +44,7 @@ class SchedulingMixin(ManagerBase):
         Keyword Args:
             order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
                 "priority_with_fair_tree".
-            ageing: Duration a request waits per promotion by one priority class; 0 disables it.
+            ageing: Wait per priority class after which a starved request goes first; 0 disables it.
             backfill: "greedy", "easy" or "conservative".
             backfill_depth: Number of queue buckets that conservative backfill protects, 1 to 256.
             preemption: "none" or "lower_priority".

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftalloc import InvalidRequest, Priority, Rejected, ResourceRequest
@@ -85,5 +87,25 @@ def test_preemptor_starts_when_its_victim_releases(run, embedded):
             await low.release()
             (granted,) = await manager.allocations_of("urgent", keep_alive=False)
             assert granted.id == response.queued.request_id
+
+    run(scenario())
+
+
+def test_timeout_says_what_overtook_the_request(run, embedded):
+    async def scenario():
+        async with embedded() as manager:
+            await manager.register_node("n1", {"cpu": 4})
+            await manager.allocate_resources(ResourceRequest(agent_id="a_1", resources={"cpu": 1}))
+            large = ResourceRequest(agent_id="a_2", resources={"cpu": 4}, wait="3s")
+            waiting = asyncio.create_task(manager.allocate_resources(large))
+            for _ in range(200):
+                if (await manager.client.queue.get_queue()).waiting_count:
+                    break
+                await asyncio.sleep(0.01)
+            await manager.allocate_resources(ResourceRequest(agent_id="a_3", resources={"cpu": 1}))
+            reason = (await waiting).reason
+            assert (
+                "overtaken by 1 running allocation that fitted while this request did not" in reason
+            )
 
     run(scenario())

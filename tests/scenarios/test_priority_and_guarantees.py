@@ -37,7 +37,7 @@ def test_large_request_starts_behind_holders_without_durations():
         submit cpu=2 --agent small_1 --priority low --lease 1h --count 30 --wait 2d
         advance 13h
     """)
-    assert cluster.times(Granted, agent_id="big_1") == [2 * HOUR]
+    assert cluster.times(Granted, agent_id="big_1") == [90 * MINUTE]
 
 
 def test_large_request_starts_behind_its_quota():

@@ -49,6 +49,10 @@ _WORDING: Final = {
         "correct the requests, or add a node that matches them",
     ),
     blockers.PREEMPTION: ("restarts after preemption", "raise their priority, or add capacity"),
+    blockers.RESERVATION: (
+        "requests waiting for the reservation that they name",
+        "submit them once it is open, or book an earlier or larger window",
+    ),
     blockers.UNKNOWN: (
         "requests queued under rules version 1",
         "run `raftalloc admin raise-rules 2` to record causes",

@@ -513,7 +513,7 @@ class Bottleneck(_message.Message):
     cause: _builtins.str
     """`resource`, `pool`, `dedicated_pool`, `quota`, `agent_limit`, `borrowing`, `budget`,
     `rate_limit`, `provider`, `node_load`, `placement`, `preemption`, `unknown`, `reserved`,
-    `out_of_service`, `fragmented` or `scaling`.
+    `out_of_service`, `fragmented`, `scaling` or `reservation`.
     """
     kind: _builtins.str
     """The resource kind or rate limit dimension, if any."""

@@ -182,8 +182,9 @@ class QueueSettings(_message.Message):
     LOST_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     order: Global___QueueSettings.Order.ValueType
     ageing_ms: _builtins.int
-    """The waiting time per promotion by one priority class. A request promoted beyond CRITICAL
-    precedes all later arrivals. Defaults to 1 hour; 0 disables ageing. Has no effect with FIFO.
+    """A request that is being passed over can become overdue, and go first, after one such interval
+    if it is CRITICAL, and after four if it is LOW. Defaults to 1 hour; 0 disables ageing. Has no
+    effect with FIFO.
     """
     backfill: Global___QueueSettings.Backfill.ValueType
     """The backfill mode. Defaults to CONSERVATIVE."""

@@ -960,6 +960,7 @@ class Allocation(_message.Message):
     TERMINATED_BY_FIELD_NUMBER: _builtins.int
     TERMINATION_REASON_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    OVERTAKEN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     request_id: _builtins.int
     """The ID of the originating request. The members of a request with `count` n have the IDs
@@ -1024,6 +1025,10 @@ class Allocation(_message.Message):
     """The operator who ended or cancelled it with Terminate. Set by Get."""
     termination_reason: _builtins.str
     """The reason that this operator gave."""
+    overtaken: _builtins.str
+    """For a request that left the queue in the last ten seconds, a description of the running work
+    that overtook it, and by which rule.
+    """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts by kind, in canonical units."""
@@ -1086,10 +1091,11 @@ class Allocation(_message.Message):
         terminated_by: _builtins.str = ...,
         termination_reason: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        overtaken: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -140,13 +140,9 @@ class Acquirer:
         waited = loop_time() - started_at
         if len(allocations) >= max(request.count, 1):
             return Decision(allocations, None, waited, allocations[0].index)
-        refusal = (
-            None
-            if allocations
-            else await self._rejection_if_ended(queued.request_id, request.count)
-        )
-        refusal = refusal or _timeout_rejection(
-            queued, waited, len(allocations), max(request.count, 1)
+        ended = types_pb2.Allocation() if allocations else await self._look_up(queued.request_id)
+        refusal = _rejection_if_ended(ended, request.count) or _timeout_rejection(
+            queued, waited, len(allocations), max(request.count, 1), ended.overtaken
         )
         return Decision(allocations, refusal, waited, cancel_index or response.index)
 
@@ -261,20 +257,13 @@ class Acquirer:
         )
         return tuple([allocation async for allocation in self._client.allocator.list_all(request)])
 
-    async def _rejection_if_ended(self, request_id: int, count: int) -> Refusal | None:
-        """Return a rejection if the request lapsed, or its one allocation has already ended."""
+    async def _look_up(self, request_id: int) -> types_pb2.Allocation:
+        """Return the record of a request, which is empty if the server no longer knows it."""
         try:
             response = await self._client.allocator.get(allocator_pb2.GetRequest(id=request_id))
         except Rejected:
-            return None
-        if response.allocation.end_reason == LEASE_EXPIRED and not response.allocation.granted_ms:
-            return Refusal(LEASE_EXPIRED, f"request {request_id} was not renewed while it waited")
-        if count > 1 or not response.allocation.granted_ms:
-            return None
-        return Refusal(
-            "ALREADY_ENDED",
-            f"the allocation ended before it could be used: {response.allocation.end_reason}",
-        )
+            return types_pb2.Allocation()
+        return response.allocation
 
     async def _roll_back(
         self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
@@ -327,16 +316,28 @@ def _concerns_request(event: events_pb2.Event, request_id: int) -> bool:
     return isinstance(detail, dict) and detail.get("request_id") == request_id
 
 
+def _rejection_if_ended(ended: types_pb2.Allocation, count: int) -> Refusal | None:
+    """Return a rejection if the request lapsed, or its one allocation has already ended."""
+    if ended.end_reason == LEASE_EXPIRED and not ended.granted_ms:
+        return Refusal(LEASE_EXPIRED, f"request {ended.id} was not renewed while it waited")
+    if count > 1 or not ended.granted_ms:
+        return None
+    return Refusal(
+        "ALREADY_ENDED", f"the allocation ended before it could be used: {ended.end_reason}"
+    )
+
+
 def _timeout_rejection(
-    queued: allocator_pb2.Queued, waited: float, granted: int, count: int
+    queued: allocator_pb2.Queued, waited: float, granted: int, count: int, overtaken: str
 ) -> Refusal:
     """Build a rejection from the original reason for queueing and the time waited."""
     cause = Refusal.of(queued.why)
     part = f"{granted} of {count} granted, " if granted else ""
     position = f"from position {queued.position}" if queued.position else "in the queue"
+    reasons = filter(None, (cause.message or "no capacity became available", overtaken))
     return Refusal(
         code=cause.code or "DEADLINE",
-        message=f"{part}waited {waited:.3g} s {position}: {cause.message or 'no capacity became available'}",
+        message=f"{part}waited {waited:.3g} s {position}: {'; '.join(reasons)}",
         field=cause.field,
         remedy=cause.remedy,
         numbers=cause.numbers,

@@ -36,7 +36,7 @@ class QueueSettings:
     Attributes:
         order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
             "priority_with_fair_tree".
-        ageing: Seconds of waiting that raise a request by one priority level; 0 disables ageing.
+        ageing: Seconds per priority class after which a starved request goes first; 0 disables ageing.
         backfill: "greedy", "easy", "conservative" or "none".
         backfill_depth: Number of queue buckets protected by conservative backfill, 1 to 256.
         preemption: "none" or "lower_priority".

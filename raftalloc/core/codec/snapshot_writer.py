@@ -251,6 +251,11 @@ def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chu
         sections["operations"] = _encode_now(operations)
     if state.fleet.lost_ms:
         sections["lost_nodes"] = _encode_now(sorted(state.fleet.lost_ms.items()))
+    if (use := state.queue.overdue_use).runs or use.excess:
+        runs = [
+            [first, run.until_ms, sorted(run.shares.items())] for first, run in use.runs.items()
+        ]
+        sections["overdue_use"] = _encode_now([runs, sorted(use.excess.items())])
     if waits := list(state.waits.by_id.values()):
         sections["waits"] = _encode_records(CapacityAwaited, waits, strings)
     if reservations.at_risk:
@@ -483,7 +488,7 @@ def _encode_queue(state: State, strings: StringTableBuilder) -> Chunks:
     holds = [
         [item.queued.request_id, item.long_running_ms, item.expired_holds]
         for item in pending
-        if item.long_running_ms != NOT_OVERDUE_YET
+        if item.long_running_ms != NOT_OVERDUE_YET or item.expired_holds
     ]
     leases = [[item.queued.request_id, item.expires_ms] for item in pending if item.expires_ms]
     has_holds = bool(holds or state.queue.long_running_ms or leases)

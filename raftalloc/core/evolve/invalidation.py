@@ -350,7 +350,13 @@ def _lends_rank(state: State, request_id: int) -> bool:
     return pending.level > 0 and any(each in bucket for each in state.planned_starts.by_id)
 
 
+def on_level_changed(state: State, request_id: int) -> None:
+    state.caches.unplannable.pop(request_id, None)
+    on_order_changed(state)
+
+
 def on_queue_settings_changed(state: State) -> None:
+    state.caches.unplannable.clear()  # The settings decide what a request may await.
     _wake_agent_limits(state)
     state.quotas.needs_overrun_check = True
     on_shares_changed(state)

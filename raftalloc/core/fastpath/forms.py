@@ -14,8 +14,9 @@ from raftalloc.core.columnar.unique import distinct, distinct_rows
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.model.commands import BEST_FIT, CRITICAL
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
-from raftalloc.core.placement.best_fit import filter_key, filter_number
+from raftalloc.core.placement.best_fit import filter_key, filter_number, has_spared_gpus
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.node_filters import FILTERS_MAX
@@ -73,10 +74,27 @@ def _key_columns(streams: tuple[Column, ...]) -> Column:
     return padded
 
 
+def select_gpu_requests(state: State, starts: Column, kinds: Column) -> Mask | None:
+    """Select the requests for GPUs, if their filters differ. `starts` has their offsets in `kinds`."""
+    if not has_spared_gpus(state):
+        return None
+    gpu_parts_before = np.append(0, np.cumsum(kinds == state.kinds.column(GPU)))
+    needs_gpu: Mask = np.diff(gpu_parts_before[starts]) > 0
+    return needs_gpu
+
+
 def assign_filters(
-    state: State, forms: Forms | None, grants: slice, quotas: Column, priority: Column
+    state: State,
+    forms: Forms | None,
+    grants: slice,
+    quotas: Column,
+    priority: Column,
+    needs_gpu: Mask | None,
 ) -> Column:
-    """Return each request's row in `Fleet.filters`, or -1 if it needs the slow path."""
+    """Return each request's row in `Fleet.filters`, or -1 if it needs the slow path.
+
+    `needs_gpu` selects the requests for GPUs. It is None if that makes no difference.
+    """
     if not len(quotas):
         return np.zeros(0, np.int64)
     # Tenants and priorities matter only while there are dedicated pools or throttled nodes.
@@ -85,18 +103,20 @@ def assign_filters(
         tenants = quotas + 1 if state.pools.by_tenant else 0
         is_critical = (priority >= CRITICAL) & bool(state.fleet.throttled)
         keys = (tenants * 2 + is_critical) << 32 | keys
+    keys = keys * 2 if needs_gpu is None else keys * 2 + needs_gpu
     distinct_keys, indices = distinct(keys)
     demands = [_compile(state, forms, key) for key in work.counted(distinct_keys, 10)]
     return np.array(_number_filters(state, demands), np.int64)[indices]
 
 
 def _compile(state: State, forms: Forms | None, key: int) -> Demand:
-    rest, form = divmod(key, 1 << 32)
+    rest, needs_gpu = divmod(key, 2)
+    rest, form = divmod(rest, 1 << 32)
     tenant, is_critical = divmod(rest, 2)
     saved = forms.saved[form] if forms else NO_SAVED_REQUEST
     demand = compile_demand(
         state,
-        (),
+        ((GPU, 1),) if needs_gpu else (),
         saved.gpu_models,
         saved.constraints,
         saved.policy,
@@ -104,7 +124,7 @@ def _compile(state: State, forms: Forms | None, key: int) -> Demand:
         throttleable=not is_critical,
         admitted=state.admitted_pools(state.quotas.names[tenant - 1]) if tenant else (),
     )
-    assert isinstance(demand, Demand), "an empty demand has no unknown kind"
+    assert isinstance(demand, Demand), "the GPU kind is always known"
     return demand
 
 

@@ -29,6 +29,8 @@ NODE_LOAD: Final = "node_load"
 PLACEMENT: Final = "placement"
 """No node matches the request, whatever is free. The kind is the request field at fault."""
 PREEMPTION: Final = "preemption"
+RESERVATION: Final = "reservation"
+"""The request names a reservation that is not open or has too little left."""
 UNKNOWN: Final = "unknown"
 """The request was queued under rules version 1, which records no blocker."""
 
@@ -97,6 +99,8 @@ def classify_rejection(rejection: rejections.Rejection | Refused) -> Blocker | N
 
 def queued_blocker(event: Queued) -> str:
     """Return the blocker of a pending request. It is never empty."""
+    if event.reservation_id:
+        return Blocker(RESERVATION).encode()
     return event.blocker or Blocker(PREEMPTION if event.again_of else UNKNOWN).encode()
 
 

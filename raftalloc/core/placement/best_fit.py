@@ -19,12 +19,14 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.jit import Column, Octets
-from raftalloc.core.model.quantities import KINDS_MAX, NODE
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.model.quantities import GPU, KINDS_MAX, NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import spare_table
 from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
@@ -72,6 +74,26 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
     return node
 
 
+def avoids_gpu_nodes(state: State, demand: Demand) -> bool:
+    """Return whether a demand prefers nodes without GPUs.
+
+    A node whose GPUs are busy looks fullest, so best fit alone would give away the cores that they need.
+    """
+    is_default = demand.policy == BEST_FIT and not demand.spec.scorers
+    return is_default and not demand.gpu and has_spared_gpus(state)
+
+
+def has_spared_gpus(state: State) -> bool:
+    """Return whether the fleet has GPUs, and the rules keep other work away from them."""
+    return state.rules.spared_gpu_nodes and state.fleet.totals[state.kinds.column(GPU)] > 0
+
+
+def gpu_nodes(state: State) -> Mask:
+    """Return a `(rows,)` mask of the nodes that have GPUs."""
+    has_gpus: Mask = state.fleet.matrix.capacity[:, state.kinds.column(GPU)] > 0
+    return has_gpus
+
+
 def filter_key(state: State, demand: Demand) -> Hashable:
     """Return everything about a demand that its filter depends on."""
     pool = demand.spec.pool
@@ -83,6 +105,7 @@ def filter_key(state: State, demand: Demand) -> Hashable:
         demand.spec.providers,
         demand.spec.constrains_providers,
         demand.throttleable and bool(state.fleet.throttled),  # Irrelevant if none is throttled.
+        avoids_gpu_nodes(state, demand),
         pool,
         pool in state.pools.by_name,  # Only a defined pool restricts the providers.
     )
@@ -109,11 +132,12 @@ def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
     tiers = np.where(is_open, np.uint8(0), np.uint8(CLOSED))
     # Elastic nodes are those that the autoscaler added. Avoiding them lets their pools shrink.
     prefers_fixed = state.rules.adaptive_scaling and fleet.is_elastic.any()
-    if not (prefers_fixed or fleet.has_taints(soft=True)):
+    spares_gpus = avoids_gpu_nodes(state, demand)
+    if not (prefers_fixed or spares_gpus or fleet.has_taints(soft=True)):
         return tiers, 1
     taints = fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
-    # Fewer untolerated soft taints rank first. Among equals, fixed nodes precede elastic ones.
-    ranks = 2 * taints + fleet.is_elastic if prefers_fixed else taints
+    # Fewer untolerated soft taints rank first. Then come nodes without GPUs, and then fixed nodes.
+    ranks = 4 * taints + 2 * (gpu_nodes(state) & spares_gpus) + (fleet.is_elastic & prefers_fixed)
     # Renumber the ranks without gaps: ranks 0, 2 and 5 become tiers 0, 1 and 2.
     distinct_ranks, tiers[is_open] = np.unique(ranks[is_open], return_inverse=True)
     assert len(distinct_ranks) <= CLOSED, "nodes have more soft taints than the API accepts"

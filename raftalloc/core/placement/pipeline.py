@@ -1,8 +1,9 @@
 """Place one member: choose providers, then filter, score and select a node.
 
 1. `filters` keeps the nodes on which the member fits now.
-2. `choose_node` prefers the fewest violations of soft rules, then (with the rule `adaptive_scaling`)
-   fixed nodes over those that the autoscaler added, and then the lowest cost from `scorers`.
+2. `choose_node` prefers the fewest violations of soft rules, then nodes without GPUs (see
+   `avoids_gpu_nodes`), then (with the rule `adaptive_scaling`) fixed nodes over those that the autoscaler
+   added, and then the lowest cost from `scorers`.
 3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
    dropped and step 2 repeats.
 
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
-from raftalloc.core.placement.best_fit import best_fit_node
+from raftalloc.core.placement.best_fit import avoids_gpu_nodes, best_fit_node, gpu_nodes
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import Devices
 from raftalloc.core.placement.filters import feasible_nodes
@@ -123,6 +124,8 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
     violations = count_soft_violations(state, capacity, demand, rows)
     if violations is not None:
         rows = rows[violations == violations.min()]
+    if avoids_gpu_nodes(state, demand) and not (has_gpus := gpu_nodes(state)[rows]).all():
+        rows = rows[~has_gpus]
     # `managed` holds the nodes that the autoscaler has ordered.
     if state.pools.managed and state.rules.adaptive_scaling:
         is_elastic = state.fleet.is_elastic[rows]

@@ -53,6 +53,7 @@ from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import known_choices
+from raftalloc.core.scheduler.order.overdue import is_ranked_hold
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.planned_starts import PlannedStart
@@ -145,7 +146,11 @@ def _plan_option(
         return None
     # Backfill's planned starts, which are not `Plan`s, keep capacity for other blocked requests. The
     # request must not delay one that is ahead of it in the queue, unless it outranks that one.
-    is_ahead = ProtectedStarts(state, option).includes
+    protected = ProtectedStarts(state, option)
+
+    def is_ahead(planned_start: PlannedStart) -> bool:
+        # Respecting a ranked hold would take victims for its owner, which has no right to them.
+        return protected.includes(planned_start) and not is_ranked_hold(state, planned_start)
 
     def has_precedence(planned_start: PlannedStart) -> bool:
         other = state.queue.requests[planned_start.event.request_id].queued

@@ -22,7 +22,7 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A feasible node, ranked by lowest `rules_broken`, fixed before elastic, then lowest `cost`.
+    """A feasible node, ranked as in `pipeline.choose_node`: by `rules_broken` first, and `cost` last.
 
     `load` is the utilization of each kind after placement, in thousandths. It includes granted,
     reserved and measured usage. `policy` names the source of `cost`, which a pool may override.

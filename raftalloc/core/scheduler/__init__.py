@@ -20,7 +20,7 @@ Terms used throughout:
     head       the first request of a bucket
     slot       a bucket's index in the arrays of `state.queue.buckets`
     class      a request's priority plus its *level*, the steps that it has gained by ageing
-    overdue    aged past every priority
+    overdue    starved, and so ranked above every priority
     plan       resources kept for a pending request; a preemptor's plan is a *claim*
     supplier   a node, or a *provider* of cluster-wide resources
     row        an index into the fleet, allocation or quota arrays; a *column* is a resource kind

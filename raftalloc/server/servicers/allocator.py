@@ -15,7 +15,9 @@ from raftalloc.core.model.commands import CloseSession, CommandEnvelope, OpenSes
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
+from raftalloc.core.query.explain_overtaking import overtaking_blockers
 from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
 from raftalloc.server.auth.redaction import redact
@@ -54,6 +56,9 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.estimates import Estimator
     from raftalloc.service.reads.history import HistoryQueries
+
+_OVERTAKERS_KNOWN_MS: Final = 10_000
+"""How long after a request's withdrawal the live allocations still show what overtook it."""
 
 EVENTS_MAX: Final = 1 << 30
 _LISTABLE_STATES: Final = (
@@ -338,7 +343,13 @@ class AllocatorServicer:
             outlook = Outlook(await self._estimates.get_forecast([subject_id]))
             message.estimate.CopyFrom(responses.outlook_to_proto(outlook, subject_id))
             return message
-        return responses.ended_to_proto(subject_id, found)
+        message = responses.ended_to_proto(subject_id, found)
+        state = self._engine.state
+        if found.queued and state.now_ms - found.ended_ms <= _OVERTAKERS_KNOWN_MS:
+            withdrawn = PendingRequest(found.queued, 0, 0, found.index)
+            blockers = overtaking_blockers(state, withdrawn, found.ended_ms)
+            message.overtaken = "; ".join(blocker.message for blocker in blockers)
+        return message
 
 
 def get_many(

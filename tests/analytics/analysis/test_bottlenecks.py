@@ -10,14 +10,14 @@ from raftalloc.analytics.analysis.history import View
 from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.model import pools, throttle
-from raftalloc.core.model.commands import MEDIUM, ApplyQuotas
+from raftalloc.core.model.commands import MEDIUM, ApplyQuotas, Tick
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.counterfactual.effect import replay_relief
 from tests.analytics.analysis.recorded import EPOCH_MS, HOUR, RecordedLog
-from tests.core.support.commands import allocate, node, quota
+from tests.core.support.commands import allocate, node, quota, reserve
 
 GB = 1024
 IN_BATCH_POOL = (("pool", "batch"),)
@@ -182,3 +182,11 @@ def test_tenant_cannot_see_another_tenants_pool_name():
 def test_rules_1_waits_are_reported_as_unattributed():
     log = replay_trace(cluster(gpus=2)[:-1], rules=1)
     assert [each.cause for each in rank(log)] == ["unknown"]
+
+
+def test_wait_for_a_named_reservation_is_reported_as_such():
+    log = RecordedLog(node("n1", cpu=8000))
+    (booked,) = log.at(1, reserve(cpu=4000, start_ms=EPOCH_MS + 3_600_000, duration_ms=3_600_000))
+    log.at(2, allocate(cpu=1000, reservation_id=booked.subject, wait_ms=7_200_000))
+    log.at(1800, Tick())
+    assert [each.cause for each in rank(log)] == ["reservation"]

@@ -129,7 +129,9 @@ def test_the_capacity_model_follows_the_state_and_its_peaks(walk):
     # A level that lasts less than a millisecond may or may not count.
     assert all(level <= peaks <= highest for level in levels.values())
     followed, waiting = totals(reader, "unmet", "blocker"), totals(reader, "waiting", "blocker")
-    del followed["unknown::"], waiting["unknown::"]  # Draws from reservations have no cause.
+    followed.pop("unknown::", None)
+    waiting.pop("unknown::", None)
+    del waiting["reservation::"]  # Draws from reservations ask nothing of the fleet.
     assert followed == waiting
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, replace
 
-from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.events import READY
+from raftalloc.core.decide.allocations import to_queued
+from raftalloc.core.model.commands import Allocate, Origin
+from raftalloc.core.model.events import READY, Promised
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.records import Blocker, BlockerSets, Change, Node
 from raftalloc.core.query import views
+from raftalloc.core.scheduler.backfill.planning import plan_starts_ahead
 from raftalloc.core.state.root import State
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.quota_blockers import Rule, Tree
@@ -146,6 +148,12 @@ def _row(node: Node) -> Row:
     capacity, used, held = dict(node.capacity), dict(node.used), dict(node.held)
     free = {kind: capacity[kind] - used.get(kind, 0) - held.get(kind, 0) for kind in capacity}
     return Row(node, node.state == READY, capacity, free)
+
+
+def meets_plans(state: State, request: Allocate) -> bool:
+    """Return whether capacity is, or is about to be, kept for others. `verify` does not model that."""
+    events = plan_starts_ahead(state, to_queued(state, request, Origin()))
+    return bool(state.planned_starts.by_id) or any(isinstance(each, Promised) for each in events)
 
 
 def verify(

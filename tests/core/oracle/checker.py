@@ -119,9 +119,7 @@ class Oracle:
             case NodeMeasured():
                 world.check_load_event(event, envelope.command if envelope else None)
             case events.Aged():
-                pending = world.waiting[event.request_id]
-                assert event.request_id in world.bucket_heads(), "only the head of a bucket ages"
-                assert pending.level < event.level == world.level_now(pending)
+                world.check_aged(event)
             case events.QueueSet():
                 assert envelope is not None
                 assert event != world.queue or not self.queue_set, "the settings did not change"
@@ -335,8 +333,6 @@ class Oracle:
             assert not 0 < live.deadline_ms <= world.now_ms, f"allocation {item_id} is overdue"
         for item_id, pending in world.waiting.items():
             assert pending.queued.deadline_ms > world.now_ms, f"request {item_id} is overdue"
-        for item_id, pending in world.bucket_heads().items():
-            assert pending.level == world.level_now(pending), f"request {item_id} should have aged"
         for item_id, reservation in world.reservations.items():
             assert reservation.made.end_ms > world.now_ms, (
                 f"reservation {item_id} should have ended"

@@ -14,9 +14,10 @@ def check_plan(world: World, plan: Promised) -> None:
     if plan.expires_ms:
         assert plan.expires_ms > world.now_ms
         waited_ms = world.now_ms - world.waiting[plan.request_id].since_ms
-        assert (
-            world.queue.backfill == commands.NO_BACKFILL or 0 < world.queue.ageing_ms <= waited_ms
-        ), "a hold for a request that is not overdue"
+        if world.queue.backfill == commands.GREEDY:
+            assert 0 < world.queue.ageing_ms <= waited_ms, (
+                "a hold for a request that is not overdue"
+            )
         return
     assert is_feasible(world, plan), "the planned capacity will not be free"
     if plan.held:

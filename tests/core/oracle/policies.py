@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 DEVICE = 1000
 STRANDING_WEIGHT = 3
+LAST_RESORT = 1 << 80
+"""Added to the cost of a GPU node for work without a GPU."""
 
 
 Moments = Sequence[int | None]
@@ -27,7 +29,12 @@ def costs(
 ) -> dict[str, int]:
     """Return each node's cost. The lowest wins, and ties go to the first node."""
     seen = WindowView(world, at)
-    return _costs(seen, request, node_ids)
+    found = _costs(seen, request, node_ids)
+    is_best_fit = request.policy == commands.BEST_FIT and not request.terms.scorers
+    if is_best_fit and "gpu" not in dict(request.on_node()):
+        for node_id in node_ids:
+            found[node_id] += LAST_RESORT * bool(world.rows[node_id].capacity.get("gpu"))
+    return found
 
 
 class WindowView:

@@ -187,10 +187,10 @@ class QueueOrder:
         alone = self.queue.order in (commands.FAIR_SHARE, commands.FAIR_TREE)
         return 4 if alone else pending.queued.priority
 
-    def rank(self, pending: Pending, level: int | None = None) -> tuple[Any, ...]:
-        """Return the sort key, lowest first. All requests of a bucket have its head's age."""
-        risen = self.bucket_head(pending).level if level is None else level
-        standing = min(5, self.first_class(pending) + risen)
+    def rank(self, pending: Pending) -> tuple[Any, ...]:
+        """Return the sort key, lowest first. Only the head of a bucket can be overdue."""
+        is_overdue = pending.level > 0 and self.bucket_head(pending) is pending
+        standing = 5 if is_overdue else self.first_class(pending)
         shared = self.queue.order in (commands.FAIR_SHARE, commands.PRIORITY_WITH_FAIRSHARE)
         by_share: tuple[Fraction, ...] = (Fraction(0),) * DEPTH
         if shared and standing < 5:
@@ -203,7 +203,7 @@ class QueueOrder:
         own, ahead = (-standing, by_share, pending.queued.request_id), self.preemptor_of(pending)
         if ahead is None:
             return own
-        before = self.rank(ahead, None if level is None else self.level_now(ahead))
+        before = self.rank(ahead)
         return max(own, (*before[:2], own[2]))
 
     def preemptor_of(self, pending: Pending) -> Pending | None:
@@ -215,13 +215,18 @@ class QueueOrder:
         same = [i for i, w in self.waiting.items() if bucket_key(w.queued) == own_key]
         return self.waiting[min(same)] if pending.queued.request_id in self.waiting else pending
 
-    def level_now(self, pending: Pending) -> int:
-        """Return the number of classes that ageing has added by now."""
-        if not self.queue.ageing_ms:
-            return pending.level
-        most = 5 - self.first_class(pending)
-        risen = min(most, (self.now_ms - pending.since_ms) // self.queue.ageing_ms)
-        return max(pending.level, risen)
+    def check_aged(self, event: events.Aged) -> None:
+        """A request becomes overdue only as the head of its bucket, in good time, and alone in its line."""
+        pending = self.waiting[event.request_id]
+        assert bool(event.level) != bool(pending.level)
+        if not event.level:
+            return
+        assert event.request_id in self.bucket_heads(), "only the head of a bucket ages"
+        intervals = 5 - self.first_class(pending)
+        assert 0 < intervals * self.queue.ageing_ms <= self.now_ms - pending.since_ms
+        overdue = (other.queued for other in self.waiting.values() if other.level)
+        lines = [(queued.agent_type, queued.priority) for queued in overdue]
+        assert (pending.queued.agent_type, pending.queued.priority) not in lines
 
     def bucket_heads(self) -> dict[int, Pending]:
         bucket_heads: dict[object, Pending] = {}

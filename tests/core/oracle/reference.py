@@ -501,6 +501,8 @@ class World(Limits, QueueOrder, NodeLoad):
                     if plan and plan.held and plan.members > 1 and not pending.queued.gang:
                         self.plans[event.request_id] = without_member(plan, event)
                     pending.started += 1
+                    if not pending.queued.gang:
+                        pending.level = 0  # The overdue rank lasts for one start.
                     if pending.started == pending.queued.count:
                         del self.waiting[event.request_id]
             case events.QueueSet() | events.Aged() | events.Unpromised():

@@ -28,7 +28,7 @@ def check_views(state: State, world: World) -> None:
         assert (allocation.expires_ms, allocation.ends_ms) == (live.expires_ms, live.ends_ms)
     waiting = views.pending_requests(state, limit=len(world.waiting) + 1)
     assert [w.request_id for w in waiting] == sorted(world.waiting)
-    ranks = {i: world.rank(w, world.level_now(w)) for i, w in world.waiting.items()}
+    ranks = {i: world.rank(w) for i, w in world.waiting.items()}
     order = sorted(ranks.values())
     for each in waiting:
         assert order[each.position - 1] == ranks[each.request_id]

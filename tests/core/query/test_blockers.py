@@ -19,7 +19,7 @@ from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, Blocker, BlockerSets, Change
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
-from tests.core.oracle.blockers import verify
+from tests.core.oracle.blockers import meets_plans, verify
 from tests.core.oracle.quota_remedies import raised
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import Harness, new_state
@@ -294,6 +294,9 @@ def test_verifier_accepts_every_analysis(
         return
     request = Allocate(agent, agent_type, "", 2, demand, constraints=constraints)
     found = analyze(state, request)
+    if any(blocker.code == "PROMISED" for each in found.sets for blocker in each):
+        assert meets_plans(state, request)
+        return
     assert verify(state, request, found) == [], found
 
 

@@ -12,7 +12,8 @@ def test_capacity_of_a_replaced_plan_is_reported_as_available():
     harness = Harness(node("n1", cpu=4), node("n2", cpu=4), oracle=True)
     harness.submit(allocate(cpu=3, duration_ms=10 * HOUR), allocate(cpu=2, duration_ms=5 * HOUR))
     ends_early = harness.submit(allocate(cpu=2, duration_ms=20 * HOUR)).subject
-    harness.submit(allocate(cpu=4, priority=CRITICAL, wait_ms=DAY), allocate(cpu=1, duration_ms=1))
+    harness.submit(allocate(cpu=4, priority=CRITICAL, wait_ms=DAY))
+    harness.submit(allocate(cpu=1, duration_ms=2 * HOUR))  # Passes it over, so it becomes overdue.
     harness.advance(2 * HOUR)
     harness.release(ends_early)
 

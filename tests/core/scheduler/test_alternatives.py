@@ -20,7 +20,7 @@ from raftalloc.core.model.records import FITS_NOW, Blocker, BlockerSets, Change
 from raftalloc.core.query import explain
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
-from tests.core.oracle.blockers import verify
+from tests.core.oracle.blockers import meets_plans, verify
 from tests.core.support.commands import allocate, node, provider, quota, vector
 from tests.core.support.harness import Harness
 from tests.marks import campaign
@@ -133,9 +133,9 @@ def test_verifier_accepts_the_analysis_of_each_alternative(
     state = State.genesis()
     for index, entry in enumerate(entries[: max(1, len(entries) * share // 100)], 1):
         apply(state, decode_entry(entry), index)
-    if state.reservations.any_upcoming() or state.planned_starts.by_id:
-        return  # this verifier does not model time
     request = Allocate("a", agent_type, "", 2, vector(amounts[0]), terms=alternative(*amounts[1:]))
+    if state.reservations.any_upcoming() or meets_plans(state, request):
+        return  # this verifier does not model time
     check_analysis(state, request)
 
 

@@ -1,7 +1,10 @@
 """The quality of the default schedule. Results are deterministic, so each case runs once.
 
 `logs` replays each SWF log in the trace directory with its users' time limits, in windows of 3,000
-jobs, on one node as large as the largest job. It reports ratios to EASY backfill.
+jobs, on one node as large as the largest job. It reports ratios to EASY backfill. A log in `KNOWN_LOGS`
+has its own machine and windows.
+
+`backlog` runs the workloads of `scheduling.backlog`, each with and without durations.
 
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
@@ -17,7 +20,16 @@ from statistics import fmean
 from typing import Final
 
 from raftalloc.core.machine import ApplyResult
-from raftalloc.core.model.commands import BEST_FIT, MEDIUM, Command, SetQueue
+from raftalloc.core.model.commands import (
+    BEST_FIT,
+    FAIR_SHARE,
+    FAIR_TREE,
+    MEDIUM,
+    PRIORITY_WITH_FAIR_TREE,
+    PRIORITY_WITH_FAIRSHARE,
+    Command,
+    SetQueue,
+)
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.replay.offline.runner import ORIGIN_MS, OfflineReplay
@@ -26,13 +38,16 @@ from raftalloc.replay.traces.formats import read_trace
 from raftalloc.replay.traces.tasks import Task, use_time_limit
 from raftalloc.replay.traces.workload import make_workload
 from tools.bench.registry import Bench, Context
-from tools.bench.scheduling import easy
+from tools.bench.scheduling import backlog, easy
 from tools.support.trace_files import TRACES
 
 NAME: Final = "quality"
-CASES: Final = ("logs", "holds")
+CASES: Final = ("logs", "holds", "backlog")
 WINDOW_JOBS: Final = 3_000
 WINDOWS_MAX: Final = 7
+KNOWN_LOGS: Final = {"curie_sample": (80_640, 2_000, (0, 2_000, 5_000))}
+"""Cores, jobs per window, and the first job of each window in which jobs have to wait."""
+FAIR_ORDERS: Final = (PRIORITY_WITH_FAIRSHARE, FAIR_SHARE, PRIORITY_WITH_FAIR_TREE, FAIR_TREE)
 SEEDS: Final = range(1, 6)
 NODES = NODE_CORES = 16
 HOUR_MS: Final = 3_600_000
@@ -52,18 +67,21 @@ def measure(context: Context) -> None:
             _measure_log(context, path)
     if "holds" in (context.cases or CASES):
         _measure_holds(context)
+    if "backlog" in (context.cases or CASES):
+        _measure_backlog(context, is_timed=False)
+        _measure_backlog(context, is_timed=True)
 
 
 def compare_with_easy(
     tasks: Sequence[Task], cores: int, queue: SetQueue | None = None
 ) -> dict[str, float]:
-    """Return the ratio of each statistic to that of EASY backfill. `count` is a task's cores."""
+    """Return the ratio of each statistic to that of EASY backfill."""
     tasks = [replace(each, limit_ms=max(each.limit_ms, each.duration_ms)) for each in tasks]
     jobs = [
-        easy.Job(each.submit_ms / 1000, each.duration_ms / 1000, each.limit_ms / 1000, each.count)
+        easy.Job(each.submit_ms / 1000, each.duration_ms / 1000, each.limit_ms / 1000, _cores(each))
         for each in tasks
     ]
-    merged = (replace(each, count=1, demand=(("cpu", 1000 * each.count),)) for each in tasks)
+    merged = (replace(each, count=1, demand=(("cpu", 1000 * _cores(each)),)) for each in tasks)
     workload = make_workload(map(use_time_limit, merged), policy=BEST_FIT)
     replay = OfflineReplay(read_fleet(f"uniform:1,cpu={cores}"), workload, queue=queue)
     replay.run(lambda *_: None, lambda: False)
@@ -72,13 +90,21 @@ def compare_with_easy(
     return {name: ours[name] / value if value else 1 for name, value in theirs.items()}
 
 
+def _cores(task: Task) -> int:
+    """Return a job's processors. The trace reader groups those of a very large job into members."""
+    return task.count * dict(task.demand)["cpu"] // 1000
+
+
 def _measure_log(context: Context, path: Path) -> None:
     tasks = [each for each in read_trace(str(path)) if each.duration_ms >= 1000]
     tasks.sort(key=lambda task: task.submit_ms)
-    cores, results = max(task.count for task in tasks), []
-    for window in range(1 if context.quick else min(WINDOWS_MAX, len(tasks) // WINDOW_JOBS) or 1):
-        context.log(f"{path.name}, window {window + 1}")
-        results.append(compare_with_easy(tasks[window * WINDOW_JOBS :][:WINDOW_JOBS], cores))
+    windows = min(WINDOWS_MAX, len(tasks) // WINDOW_JOBS) or 1
+    default = max(map(_cores, tasks)), WINDOW_JOBS, range(0, windows * WINDOW_JOBS, WINDOW_JOBS)
+    cores, jobs, firsts = KNOWN_LOGS.get(path.stem, default)
+    results = []
+    for first in firsts[:1] if context.quick else firsts:
+        context.log(f"{path.name}, from job {first}")
+        results.append(compare_with_easy(tasks[first : first + jobs], cores))
     for name in results[0]:
         label = f"{path.stem}, {name.removesuffix('_s')}"
         context.figures.add(NAME, label, fmean(each[name] for each in results), "of EASY")
@@ -141,6 +167,34 @@ def _measure_holds(context: Context) -> None:
         context.figures.add(NAME, f"large requests started, {name}", large, "")
 
 
+def _measure_backlog(context: Context, *, is_timed: bool) -> None:
+    variant = "with durations" if is_timed else "without durations"
+    context.log(f"backlogs, {variant}")
+
+    def add(label: str, value: float, unit: str = "") -> None:
+        context.figures.add(NAME, f"{label}, {variant}", value, unit)
+
+    batches = [(1_000, 5)] if context.quick else [(1_000, 5), (1_000, 50), (10_000, 100)]
+    low_starts = (
+        backlog.low_starts_before_critical(jobs, hours * HOUR_MS + 600_000, is_timed=is_timed)
+        for jobs, hours in batches
+    )
+    add("old LOW jobs started before a CRITICAL one", max(low_starts))
+    seeds = SEEDS[:1] if context.quick else SEEDS
+    overtaking = (backlog.grants_before_critical(seed, is_timed=is_timed) for seed in seeds)
+    add("grants that overtook a large CRITICAL request", max(overtaking))
+    for name, ageing_ms in (("defaults", HOUR_MS), ("no ageing", 0)):
+        hours = 4 if context.quick else 12
+        preemptions = backlog.reclaim_preemptions(ageing_ms, hours, is_timed=is_timed)
+        add(f"preemptions under reclaim, {name}", preemptions)
+    if not context.quick:
+        errors = (
+            backlog.share_error(seed, order, days=3, is_timed=is_timed)
+            for seed, order in enumerate(FAIR_ORDERS * 2)
+        )
+        add("largest error in a daily share", max(errors), "points")
+
+
 BENCH: Final = Bench(
-    NAME, "waits beside EASY backfill, and the cost of holds", measure, lambda _: None
+    NAME, "waits beside EASY backfill, holds and backlogs", measure, lambda _: None
 )

@@ -53,7 +53,7 @@ BOOKKEEPING = frozenset(
 )
 """Events that accompany every request or rate-limited call, and so are hidden by default."""
 EVENT_LABELS = {
-    "Aged": "priority raised by ageing",
+    "Aged": "rank changed by ageing",
     "Answered": "result saved for retries",
     "BudgetReached": "budget threshold reached",
     "KindDefined": "resource kind added",

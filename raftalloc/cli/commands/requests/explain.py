@@ -276,6 +276,8 @@ def print_blockers(response: allocator_pb2.ExplainResponse) -> None:
 
 
 def _format_shortage(blocker: allocator_pb2.Blocker) -> list[str]:
+    if blocker.code == "OVERTAKEN":  # `asked` counts the overtakers, which the message does too.
+        return ["-", "-"]
     is_budget = blocker.code == BUDGET_EXCEEDED and blocker.kind
     format_amount = format_unit_seconds if is_budget else _format_amount
     return [format_amount(blocker.kind, each) for each in (blocker.asked, blocker.available)]

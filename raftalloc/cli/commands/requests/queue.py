@@ -38,7 +38,7 @@ class QueueOptions:
     ageing: Annotated[
         str,
         typer.Option(
-            help="Wait time that raises a request by one priority class, such as 30m; 0 disables ageing."
+            help="Wait per priority class after which a starved request goes first, such as 30m; 0 disables ageing."
         ),
     ] = ""
     backfill: Annotated[
@@ -178,7 +178,7 @@ def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = Non
     output.print_line(f"order {order}" + ("" if waiting is None else f", {waiting} waiting"))
     if settings.ageing_ms:
         output.print_line(
-            f"pending requests gain one priority class every {output.format_duration(settings.ageing_ms)}"
+            f"starved requests go first after {output.format_duration(settings.ageing_ms)} per priority class"
         )
     else:
         output.print_line("ageing is off: pending requests may starve")

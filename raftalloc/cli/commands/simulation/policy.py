@@ -39,7 +39,7 @@ def evaluate(
         str,
         typer.Option(
             metavar="DURATION",
-            help="Wait time that raises a request by one priority class. Default: as recorded.",
+            help="Wait per priority class after which a starved request goes first. Default: as recorded.",
         ),
     ] = "",
     backfill: Annotated[

@@ -87,12 +87,15 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
 
 
 def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
-    """Plan the starts of overdue requests, so that a new reservation cannot overtake them.
+    """Plan the starts of the requests that a new reservation must not overtake (see `PlansAhead`).
 
-    A pending request is overdue once it has aged past every priority. Planning is lazy, so it may
-    have no plan yet.
+    Planning is lazy, so they may have no plan yet.
     """
-    if not overdue_slots(state).any():
+    buckets = state.queue.buckets
+    ageing_ms = state.queue.settings.ageing_ms
+    has_waited = (buckets.queued_ms <= state.now_ms - ageing_ms) & (ageing_ms > 0)
+    long_ahead = (buckets.priority > command.priority) & has_waited & state.rules.ranked_holds
+    if not (overdue_slots(state) | long_ahead).any():
         return []
     # Unknown kinds cannot be planned. `build_planner` rejects them afterwards.
     known = tuple(

@@ -26,7 +26,7 @@ class QueueSet:
 
     Attributes:
         order: Queue ordering policy.
-        ageing_ms: Wait time that raises a request by one priority class; 0 disables ageing.
+        ageing_ms: Wait per priority class after which a starved request is overdue; 0 disables ageing.
         backfill: Backfill mode: greedy, easy or conservative.
         depth: Number of queue buckets that conservative backfill protects.
         preemption: Priority preemption mode.
@@ -155,11 +155,11 @@ class WaitRenewed:
 
 @dataclass(frozen=True, slots=True)
 class Aged:
-    """A pending request's effective priority rose because of its wait time.
+    """A pending request's rank changed because of its wait.
 
     Attributes:
         request_id: The pending request.
-        level: Number of priority classes gained so far.
+        level: Priority classes gained. From rules version 4, 4 means overdue and 0 no longer overdue.
     """
 
     request_id: int

@@ -15,7 +15,7 @@ Start with `planning`, which decides who gets a plan.
     explaining a wait   `blocking_plan`
 
 Only the *head*, or first request, of a queue *bucket* of alike requests gets a planned start or hold.
-A *slot* is a bucket's index in the bucket arrays. An *overdue* request has aged past every priority.
+A *slot* is a bucket's index in the bucket arrays. An *overdue* request ranks above every priority.
 
 `state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
 released.

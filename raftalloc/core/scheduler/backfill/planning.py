@@ -11,8 +11,8 @@ only if its duration is at most an hour.
 - The heads of the first `depth` blocked buckets are protected, where `depth` is a queue setting. This
   is conservative backfill with bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
 - A request blocked by a quota is planned only when overtaken from within that quota.
-- Plans rely on known end times (`start_search`). An overdue request is protected at any depth
-  (`order.overdue`), and gets an overdue hold if it must wait for allocations without an end time.
+- Plans rely on known end times. A request that must wait for allocations without one may get a hold
+  (`start_search`). An overdue request is protected at any depth (`order.overdue`).
 - Short work passes a hold until only known end times stand in the way of its request.
 - An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
 - A request that needs a throttled node gets no plan until it is overdue, because the node's future
@@ -201,7 +201,7 @@ def _unplanned_ahead(
             plan_count < PLANNED_STARTS_MAX
             and head.priority >= lowest_priority
             and _needs_plan(state, head.request_id)
-            and not overdue.must_wait_for_turn(state, head, new_starts)
+            and not overdue.must_wait_for_turn(state, head, new_starts, queued)
         ):
             yield head
     # With backfill off, any release can outdate a hold, so the result cannot be cached.
@@ -290,7 +290,13 @@ def always_counts(state: State, slot: int) -> bool:
 def _all_heads_planned(state: State, depth: int) -> bool:
     """Return whether every protected bucket head already has a planned start."""
     heads = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
-    return all(head in state.planned_starts.by_id for head in islice(heads, depth))
+    plans = map(state.planned_starts.by_id.get, islice(heads, depth))
+    return all(plan is not None and not _is_quota_hold(state, plan) for plan in plans)
+
+
+def _is_quota_hold(state: State, plan: PlannedStart) -> bool:
+    """Return whether a plan is a ranked hold that keeps only quota. Any release can outdate it."""
+    return state.rules.ranked_holds and plan.is_overdue_hold and not plan.amounts
 
 
 def _shares_matter(state: State) -> bool:
@@ -316,14 +322,16 @@ def _needs_plan(state: State, request_id: int) -> bool:
     plan = state.planned_starts.by_id.get(request_id)
     if pending.next_plan_ms > state.now_ms or ranking.is_overdue(state, pending):
         return False  # It must wait to retry, or `overdue.unplanned` selects it instead.
-    if state.queue.settings.backfill == NO_BACKFILL:
+    if state.queue.settings.backfill == NO_BACKFILL or (plan and _is_quota_hold(state, plan)):
         return plan is None or overdue.is_outdated(state, plan)
     return plan is None and request_id not in state.caches.unplannable
 
 
 def _can_plan(state: State) -> bool:
     """Return whether some end time is known, or holds make that unnecessary."""
-    return state.queue.settings.backfill == NO_BACKFILL or bool(
+    if state.rules.ranked_holds or state.queue.settings.backfill == NO_BACKFILL:
+        return True
+    return bool(
         state.allocations.timed_count or state.reservations.by_id or state.planned_starts.by_id
     )
 

@@ -5,15 +5,16 @@ are the candidate start times. Ignoring reservations and plans, free resources n
 time, so bisection finds the first candidate that may work. The search then tries candidates in
 order, against what stays free throughout the request's run.
 
-An allocation without an end time is *open-ended*. For an overdue request, the search may *await*
-such allocations: it assumes that they have ended. The result is then an overdue hold, which keeps
-freed resources for the request until it expires. Three measures keep holds useful:
+An allocation without an end time is *open-ended*. The search may *await* such allocations: it assumes
+that they have ended. The result is then a hold, which keeps freed resources for the request until it
+expires. An overdue request may await any of them. With the rule `ranked_holds`, another request may await
+those of a lower priority and those that started after it was queued. Three measures keep holds useful:
 
 - Allocations that outlast a hold are not awaited again, so one that never ends idles resources
   only once.
 - A request's next hold is twice as long, so one of them eventually outlasts any finite run time.
-- Only the head of a bucket has a plan, so its hold also covers the overdue members and requests
-  behind it. Otherwise each of those would wait for another set of allocations to end.
+- Only the head of a bucket has a plan, so its hold may cover the members and requests behind it
+  (`overdue.waiting_starts`). Otherwise each of those would wait for another set of allocations to end.
 
 A start that relies only on known end times is *certain*, and one that awaits allocations is *hoped
 for*. The certain one wins if it is less than a hold's length later, and before the request's deadline.
@@ -57,6 +58,7 @@ from raftalloc.core.scheduler.backfill.planned_quota import (
 )
 from raftalloc.core.scheduler.backfill.planned_topology import repelling_rules
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts, planned_starts_ahead
+from raftalloc.core.scheduler.backfill.unplannable import is_outranked
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
@@ -110,15 +112,19 @@ def earliest_start(
     state = forecast.state
     pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
-    certain = _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
-    if not overdue.may_hold(state, pending):
+    certain = _run(forecast, pending, ahead, _NOTHING_AWAITED)
+    may_await_any = overdue.may_hold(state, pending)
+    if not (may_await_any or overdue.has_ranked_holds(state)):
         return certain
+    # Search even if it must wait for its turn, so that `Caches.unplannable` does not depend on that.
     best = _improve_by_awaiting(forecast, pending, ahead, certain, queued.deadline_ms)
-    if best is None:
+    if not may_await_any and overdue.must_wait_for_hold(state, queued, ahead):
+        return certain
+    if best is None and may_await_any:
         best = _hold_on_throttled_nodes(forecast, pending, ahead)
     if best is None:
         return None
-    waiting_count = overdue.waiting_starts(state, pending)
+    waiting_count = overdue.waiting_starts(state, pending, is_hold=best.expires_ms > 0)
     if waiting_count > 1:
         best = _cover_bucket(forecast, pending, ahead, best, waiting_count)
     if state.queue.settings.backfill == NO_BACKFILL:
@@ -134,6 +140,30 @@ def known_start(
     """Find a request's earliest start that depends only on known end times."""
     ahead = _plans_ahead(forecast.state, pending.queued, extra_starts)
     return _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
+
+
+def is_plannable_if_overdue(forecast: ReleaseForecast, pending: PendingRequest) -> bool:
+    """Return whether a request could get a plan if it were overdue and first in the queue."""
+    awaited = _awaitable_rows(forecast.state, pending)
+    start = _Search(forecast, pending, (), awaited, tries_now=True).run()
+    return bool(start or _hold_on_throttled_nodes(forecast, pending, ()))
+
+
+def _run(
+    forecast: ReleaseForecast, pending: PendingRequest, ahead: EarlierStarts, awaited: Column
+) -> Start | None:
+    """Run a search, and record in `Caches.unplannable` whether the request can never fit in it.
+
+    A request's searches await ever more allocations, so the record of the last one stands.
+    """
+    state = forecast.state
+    search = _Search(forecast, pending, ahead, awaited)
+    start = search.run()
+    if search.never_fits:
+        state.caches.unplannable[pending.queued.request_id] = None
+    elif state.rules.ranked_holds:
+        state.caches.unplannable.pop(pending.queued.request_id, None)
+    return start
 
 
 def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> EarlierStarts:
@@ -160,7 +190,7 @@ def _improve_by_awaiting(
     for awaited in _awaited_sets(state, pending):
         if best and is_worth_waiting_for(best, state.now_ms):
             break  # It would beat even a start that is hoped for now.
-        hoped = _Search(forecast, pending, ahead, awaited).run()
+        hoped = _run(forecast, pending, ahead, awaited)
         if hoped is None or (best and best.start_ms <= hoped.start_ms):
             continue
         if best is None or not is_worth_waiting_for(best, hoped.start_ms):
@@ -189,7 +219,8 @@ def _cover_bucket(
 ) -> Start:
     """Extend the start of a bucket's head into a hold for up to `count` starts of the same size."""
     state = forecast.state
-    search = _Search(forecast, pending, ahead, _awaitable_rows(state, pending))
+    awaited = _within_rank(state, pending, _awaitable_rows(state, pending))
+    search = _Search(forecast, pending, ahead, awaited)
     # One start is `first.members` members: a whole gang, or else a single member.
     members = min(count, MEMBERS_MAX // first.members) * first.members
     placements = search.add_members(first, members, first.start_ms + state.queue.hold_ms(pending))
@@ -213,11 +244,19 @@ def _awaitable_rows(state: State, pending: PendingRequest) -> Column:
     return open_ended_rows(state, since_ms, pending.queued.request_id)
 
 
+def _within_rank(state: State, pending: PendingRequest, rows: Column) -> Column:
+    """Keep the allocation rows that a request's rank lets it await."""
+    return rows if overdue.may_hold(state, pending) else rows[is_outranked(state, pending, rows)]
+
+
 def _awaited_sets(state: State, pending: PendingRequest) -> Iterator[Column]:
     """Yield the rows to await in each search: those younger than one hold, then all `_awaitable_rows`."""
-    rows = _awaitable_rows(state, pending)
+    if state.allocations.timed_count == state.live_count():
+        return
+    rows = _within_rank(state, pending, _awaitable_rows(state, pending))
     request_id = pending.queued.request_id
     recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
+    recent = _within_rank(state, pending, recent)
     if 0 < len(recent) < len(rows):
         yield recent
     if len(rows):
@@ -281,7 +320,7 @@ class _Search:
     """One search, which assumes that the open-ended allocations in rows `awaited` have ended.
 
     It respects the plans `ahead`. With `awaits_throttled`, it also assumes that a throttled node recovers
-    once it has more free capacity than now.
+    once it has more free capacity than now. `tries_now` is for a search before the due timers have fired.
     """
 
     def __init__(
@@ -292,6 +331,7 @@ class _Search:
         awaited: Column,
         *,
         awaits_throttled: bool = False,
+        tries_now: bool = False,
     ) -> None:
         state = forecast.state
         self._state = state
@@ -299,9 +339,10 @@ class _Search:
         self._queued = pending.queued
         self._ahead = ahead
         self._is_hold = len(awaited) > 0
+        self.never_fits = False
         self._capacity = IntervalCapacity(forecast, ahead, awaited)
         self._times = known_ends(forecast, ahead)
-        if self._is_hold:
+        if self._is_hold or tries_now:
             # An awaited allocation may end at any moment.
             self._times = np.insert(self._times, 0, state.now_ms)
         self._plans_quota = state.rules.planned_quota and bool(
@@ -360,7 +401,7 @@ class _Search:
         is_plain = self._queued.terms == NO_PLACEMENT_SPEC and option == self._queued
         has_room = self._room_test(option, demand)
         if is_plain and not has_room(_NEVER_MS):
-            self._state.caches.unplannable[option.request_id] = None
+            self.never_fits = True
             return None
         if self._lacks_budget(option, demand):
             return None

@@ -1,7 +1,8 @@
 """Keep a failed start search from being repeated until its result can differ.
 
-`Caches.unplannable` lists the requests that would not fit even after every known end. Of all
-releases, only that of an allocation without a known end adds to this long-term capacity.
+`Caches.unplannable` lists the requests that would not fit even after every known end, and after the
+allocations that they may await. Of all releases, only that of an allocation without a known end
+adds to this long-term capacity.
 
 For example, a request needs all 8 cores of a node on which a service without an end holds 2. No
 search can succeed until that service is released, however many timed jobs end.
@@ -12,9 +13,18 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.scheduler.order.overtaking import started_later
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
+
+
+def is_outranked(state: State, pending: PendingRequest, rows: Column) -> Mask:
+    """Select the allocations that a request may await in a hold although it is not overdue."""
+    is_lower = state.allocations.table.columns["priority"][rows] < pending.queued.priority
+    selected: Mask = is_lower | started_later(state, pending, rows)
+    return selected
 
 
 def may_enable_plan(state: State, rows: Column) -> Mask:
@@ -32,12 +42,12 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     if not len(ending):
         return may_enable
     # Skip any cached request that has left the queue.
-    unplannable = filter(None, map(requests.get, state.caches.unplannable))
+    unplannable = list(filter(None, map(requests.get, state.caches.unplannable)))
     slots = np.array([pending.slot for pending in unplannable])
     if not len(slots) or buckets.provider_needs(slots).any():
         return may_enable  # The check below covers only the demand on nodes.
     nodes, node_indexes = np.unique(columns["node"][ending], return_inverse=True)
-    free = _long_term_free(state, nodes, ending)
+    free = _long_term_free(state, nodes, ending, unplannable)
     # For each node: whether one member of some unplannable request would fit.
     fits = np.zeros(len(nodes), np.bool_)
     for need in work.counted(buckets.node_needs(slots), 5 + len(nodes) // 50):
@@ -55,10 +65,13 @@ def _is_open_ended(state: State, rows: Column) -> Mask:
     return is_open
 
 
-def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
+def _long_term_free(
+    state: State, nodes: Column, ending: Column, unplannable: list[PendingRequest]
+) -> Column:
     """Return an upper bound on the `(nodes, kinds)` capacity that can become free.
 
-    Only the open-ended allocations outside `ending` are assumed to stay. `nodes` must be sorted.
+    Only open-ended allocations stay, unless they are in `ending` or one of the requests may await them.
+    `nodes` must be sorted.
     """
     allocations = state.allocations
     gone = dict.fromkeys(ending.tolist())
@@ -68,9 +81,12 @@ def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
     )
     # A draw uses a reservation's capacity. Leaving draws out keeps the result an upper bound.
     is_draw = allocations.table.columns["reservation_id"][rows] != 0
-    _, kinds, amounts, suppliers, _ = allocations.all_parts(
-        rows[_is_open_ended(state, rows) & ~is_draw]
-    )
+    stays = _is_open_ended(state, rows) & ~is_draw
+    if state.rules.ranked_holds:
+        oldest = min(unplannable, key=lambda pending: pending.queued.request_id)
+        highest = max(unplannable, key=lambda pending: pending.queued.priority)
+        stays &= ~is_outranked(state, oldest, rows) & ~is_outranked(state, highest, rows)
+    _, kinds, amounts, suppliers, _ = allocations.all_parts(rows[stays])
     on_node = state.fleet.is_node[suppliers]
     free = state.fleet.matrix.capacity[nodes]
     cells = nodes.searchsorted(suppliers[on_node]), kinds[on_node]

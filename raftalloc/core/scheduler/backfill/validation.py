@@ -48,7 +48,9 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
             continue  # The usual case, checked first because every entry comes here.
         pending = state.queue.requests[request_id]
         # A change of the queue settings can end a request's right to a hold.
-        is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
+        is_disabled = planned.is_overdue_hold and not (
+            overdue.has_ranked_holds(state) or overdue.may_hold(state, pending)
+        )
         is_late = planned.missed_ms <= state.now_ms
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
         if is_disabled or is_missed:
@@ -58,7 +60,7 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
 def drop_surplus_starts(state: State) -> Iterator[Event]:
     """Drop the planned starts that have fallen furthest behind in the queue, down to the limit.
 
-    Each plan adds to the cost of every grant and release. Claims, holds and the plans of overdue requests
+    Each plan adds to the cost of every grant and release. Claims and the plans of overdue requests
     have limits of their own.
     """
     # One scan can plan `depth` heads and as many quota rivals, and none of those may be dropped.
@@ -69,9 +71,7 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     owners = [
         requests[request_id]
         for request_id, plan in work.counted(state.planned_starts.by_id.items(), 2)
-        if not (
-            plan.is_claim or plan.is_overdue_hold or ranking.is_overdue(state, requests[request_id])
-        )
+        if not (plan.is_claim or ranking.is_overdue(state, requests[request_id]))
     ]
     if len(owners) <= limit:
         return

@@ -1,6 +1,6 @@
 """Select the overdue requests whose start must be planned before another request overtakes them.
 
-A request is overdue once it has aged past every priority (`ranking.is_overdue`). Ordinary backfill
+An overdue request ranks above every priority (`ageing`, `ranking.is_overdue`). Ordinary backfill
 looks only at the first few buckets. This module looks at the whole queue, so that requests which
 cannot be planned hide no others.
 
@@ -21,13 +21,13 @@ The limits on plans count only earlier requests, so they never hold back the old
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.commands import NO_BACKFILL
+from raftalloc.core.model.commands import FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
@@ -73,16 +73,66 @@ def overdue_slots(state: State) -> SlotMask:
 
 
 def may_hold(state: State, pending: PendingRequest) -> bool:
-    """Return whether a request's plan may wait for allocations that have no end time."""
+    """Return whether a request's plan may wait for any allocations that have no end time."""
     return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
 
 
-def waiting_starts(state: State, head: PendingRequest) -> int:
-    """Count the overdue array members, gangs or single requests in a bucket, up to `STARTS_MAX`."""
-    if not is_overdue(state, head):
-        return 0
+def has_ranked_holds(state: State) -> bool:
+    """Return whether the other requests within the backfill depth may wait for some of those."""
+    return state.rules.ranked_holds and state.queue.backfill_depth() > 0
+
+
+def is_ranked_hold(state: State, plan: PlannedStart) -> bool:
+    """Return whether a plan is a hold that its request has only through its place in the queue."""
+    pending = state.queue.requests[plan.event.request_id]
+    return state.rules.ranked_holds and plan.is_overdue_hold and not may_hold(state, pending)
+
+
+def must_wait_for_hold(state: State, queued: Queued, ahead: Sequence[PlannedStart]) -> bool:
+    """Return whether holds ahead of a request cover `PLANNED_PERCENT_MAX` of what it can use.
+
+    That of an overdue request of a lower priority does not count.
+    """
+    requests = state.queue.requests
+    holds = [
+        plan
+        for plan in ahead
+        if plan.is_overdue_hold
+        and requests[plan.event.request_id].queued.priority >= queued.priority
+    ]
+    return bool(holds) and _reaches_planned_limit(state, holds, compile_pending(state, queued))
+
+
+def waiting_starts(state: State, head: PendingRequest, *, is_hold: bool) -> int:
+    """Count the array members, gangs or single requests that a head's plan covers, up to `STARTS_MAX`."""
+    queue = state.queue
     if head.queued.terms.roles:
         return 1  # A plan lists each role once.
+    if not state.rules.bounded_ageing or queue.settings.order == FIFO:
+        return _overdue_starts(state, head) if is_overdue(state, head) else 1
+    # Covering is costly, so a start with a known time covers only a bucket that has waited long.
+    if not (is_hold or 0 < queue.settings.ageing_ms <= state.now_ms - head.queued_ms):
+        return 1
+    request_ids = islice(queue.buckets.at(head.slot).requests, STARTS_MAX)
+    bucket = (queue.requests[request_id] for request_id in request_ids)
+    count = sum(1 if pending.queued.gang else pending.remaining for pending in bucket)
+    return min(count, STARTS_MAX) if count > 1 and _outranks_running_work(state, head) else 1
+
+
+def _outranks_running_work(state: State, head: PendingRequest) -> bool:
+    """Return whether priority entitles a whole bucket to what running work frees.
+
+    Shares and the overdue rank entitle it to only one start at a time.
+    """
+    rows = state.allocations.live_rows()
+    work.spend(len(rows) // 50)
+    leads = head.queued.priority - state.allocations.table.columns["priority"][rows]
+    holds_back_higher = head.level and (leads < 0).any()
+    return state.queue.uses_priorities() and bool((leads > 0).any()) and not holds_back_higher
+
+
+def _overdue_starts(state: State, head: PendingRequest) -> int:
+    """Count the starts in a bucket that are overdue by their own wait, up to `STARTS_MAX`."""
     queue = state.queue
     count = 0
     for request_id in islice(queue.buckets.at(head.slot).requests, STARTS_MAX):
@@ -124,7 +174,7 @@ def unplanned(
         if head is None:
             return
         slots[head.slot] = False
-        if must_wait_for_turn(state, head.queued, new_starts):
+        if must_wait_for_turn(state, head.queued, new_starts, overtaker):
             skipped_count += 1
             if skipped_count >= PLANS_MAX:  # Bound the scan: consider only older requests from now.
                 slots &= buckets.head < head.queued.request_id
@@ -183,8 +233,17 @@ def _is_review_due(state: State, plan: PlannedStart) -> bool:
     return not plan.is_claim and searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
 
 
-def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[PlannedStart]) -> bool:
-    """Return whether earlier overdue plans cover `PLANNED_PERCENT_MAX` of what a request can use."""
+def must_wait_for_turn(
+    state: State,
+    queued: Queued,
+    new_starts: Sequence[PlannedStart],
+    overtaker: Queued | None = None,
+) -> bool:
+    """Return whether the plans of old requests cover `PLANNED_PERCENT_MAX` of what a request can use.
+
+    Those are the earlier overdue requests. With the rule `ranked_holds`, they are the requests ahead of
+    it that have waited long enough to be overdue, and no turn is needed against a lower priority.
+    """
     request_id = queued.request_id
     requests = state.queue.requests
     if not state.rules.bounded_holds or state.queue.settings.backfill == NO_BACKFILL:
@@ -193,14 +252,34 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
     plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
     if request_id in plans or is_long_overdue(state, pending):
         return False
-    earlier = [
-        plan
-        for owner, plan in work.counted(plans.items(), 2)
-        if owner < request_id and not plan.is_claim and is_overdue(state, requests[owner])
-    ]
+    if state.rules.ranked_holds:
+        is_overtaken_by_lower = overtaker is not None and overtaker.priority < queued.priority
+        earlier = [] if is_overtaken_by_lower else _old_plans_ahead(state, queued, plans.values())
+    else:
+        earlier = [
+            plan
+            for owner, plan in work.counted(plans.items(), 2)
+            if owner < request_id and not plan.is_claim and is_overdue(state, requests[owner])
+        ]
     if not earlier or pending.queued.terms.alternatives:
         return False
     return _reaches_planned_limit(state, earlier, compile_pending(state, pending.queued))
+
+
+def _old_plans_ahead(
+    state: State, queued: Queued, plans: Iterable[PlannedStart]
+) -> list[PlannedStart]:
+    """Select the plans of the requests ahead that have waited long enough to be overdue."""
+    queue = state.queue
+    rank = ranking.QueueRank(state, queued)
+    selected = []
+    for plan in work.counted(plans, 2):
+        owner = queue.requests[plan.event.request_id]
+        intervals = max(OVERDUE - queue.base_class(owner.queued.priority), 1)
+        is_old = 0 < intervals * queue.settings.ageing_ms <= state.now_ms - owner.queued_ms
+        if is_old and not plan.is_claim and rank.is_behind(owner):
+            selected.append(plan)
+    return selected
 
 
 def _reaches_planned_limit(state: State, plans: list[PlannedStart], demand: Demand) -> bool:

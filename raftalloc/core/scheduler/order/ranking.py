@@ -7,17 +7,16 @@
     fair_tree                 historical usage, then arrival
     priority_with_fair_tree   class, then historical usage, then arrival
 
-A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. It
-rises by one per `ageing_ms` waited (an `Aged` event), up to `OVERDUE`, one above `CRITICAL`.
-Overdue requests are ordered by arrival alone. This bounds starvation: after `(5 - priority) *
-ageing_ms`, no later request ranks ahead. `fifo` is implemented by starting every request in the class
+A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. An
+`Aged` event lifts a starved request to `OVERDUE`, one above `CRITICAL` (`ageing`).
+Overdue requests are ordered by arrival alone. `fifo` is implemented by starting every request in the class
 `OVERDUE`. Protection from starvation needs more than that class: see `is_overdue`.
 
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
 Alike requests wait in a queue *bucket*. Its *head* is its first request, and its *slot* is its
 index in the bucket arrays. A *level* is the number of classes gained by ageing. Only the head gets
-`Aged` events, and its successor catches up when it reaches the front. A bucket's arrival is that of its
+`Aged` events. A bucket's arrival is that of its
 *candidate*: the head, unless `cursors` has moved on. Shares belong to *requesters*: an agent type and,
 under hierarchical DRF, the request's dominant kind.
 
@@ -30,8 +29,9 @@ The order is computed in three forms, and a change to the policy must update all
     of all requests, for queries             `sort_keys`, `ordered_request_ids`, `position`
     of two requests                          `QueueRank`, `is_ahead`
 
-They differ for a request behind its bucket's head. The first and last forms give it the head's level.
-Queries give it the level that its own wait has earned, which it will have once it is the head.
+Without the rule `bounded_ageing`, every request rises one class per `ageing_ms` waited, and the forms
+differ for a request behind its bucket's head. The first and last give it the head's level. Queries give
+it the level that its own wait has earned, which it will have once it is the head.
 """
 
 from __future__ import annotations
@@ -127,18 +127,19 @@ def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
     """Sort the selected slots by class, rank within the class, and arrival."""
     selected = np.flatnonzero(slots)
     work.spend(len(selected))
-    order = np.lexsort((state.queue.buckets.candidate[selected], slot_tiers(state, selected)))
+    request_ids = state.queue.buckets.candidate
+    order = np.lexsort((request_ids[selected], slot_tiers(state, selected, request_ids)))
     return list(selected[order].tolist())
 
 
-def slot_tiers(state: State, slots: Column) -> Column:
+def slot_tiers(state: State, slots: Column, request_ids: Column | None = None) -> Column:
     """Combine class and rank within it into one number per slot. The lowest goes first, then the oldest.
 
     The numbers compare only with each other, and ignore that a victim follows its preemptor.
     """
     mask = np.zeros(len(state.queue.buckets.status), np.bool_)
     mask[slots] = True
-    classes = slot_classes(state)[slots]
+    classes = slot_classes(state, request_ids)[slots]
     ranks = np.where(classes < OVERDUE, _ranks_in_class(state, mask, slots), 0)
     return ranks - classes * RANKS_PER_CLASS
 
@@ -170,9 +171,13 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     return rank_by_number[numbers]
 
 
-def slot_classes(state: State) -> Column:
-    """Return the class of each slot's head. The value for an empty slot is arbitrary."""
-    return _classes(state, state.queue.buckets.priority, state.queue.buckets.level)
+def slot_classes(state: State, request_ids: Column | None = None) -> Column:
+    """Return the class of each slot's head, or of `request_ids`. That of an empty slot is arbitrary."""
+    buckets = state.queue.buckets
+    levels = buckets.level
+    if request_ids is not None and state.rules.bounded_ageing:
+        levels = levels * (request_ids == buckets.head)  # A head lends its rank to nobody.
+    return _classes(state, buckets.priority, levels)
 
 
 def _classes(state: State, priorities: Column, levels: Column) -> Column:
@@ -193,17 +198,17 @@ def _follows_preemptor(state: State, request_id: int) -> bool:
 def _best_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
     (tied,) = slots.nonzero()
     if len(tied) > 1:
-        (tied,) = _top_ranked(state, slots).nonzero()
+        (tied,) = _top_ranked(state, slots, request_ids).nonzero()
     return int(tied[request_ids[tied].argmin()]) if len(tied) else -1
 
 
-def _top_ranked(state: State, slots: SlotMask) -> SlotMask:
+def _top_ranked(state: State, slots: SlotMask, request_ids: Column) -> SlotMask:
     """Narrow a non-empty mask to the slots tied for the best class and share."""
     work.spend(20 + len(slots) // 50)
     if state.queue.settings.order == FIFO:
         return slots
     # Unselected slots get class 0, which is below every priority.
-    classes = np.where(slots, slot_classes(state), 0)
+    classes = np.where(slots, slot_classes(state, request_ids), 0)
     highest = classes.item(classes.argmax())
     slots = classes == highest
     if highest < OVERDUE and state.queue.has_subpriorities():
@@ -230,7 +235,7 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
             count -= 1
             yield slot
             continue
-        front = _top_ranked(state, remaining)
+        front = _top_ranked(state, remaining, arrivals)
         remaining = remaining & ~front
         tied = np.flatnonzero(front)
         request_ids = arrivals[tied]
@@ -305,7 +310,9 @@ def _tiers(state: State) -> Column:
     rows = state.queue.columns.rows
     work.spend(50 + len(rows) // 50)
     levels = fields.level
-    if queue.settings.ageing_ms:
+    if state.rules.bounded_ageing:
+        levels = levels * (fields.request_id == queue.buckets.head[fields.slot])
+    elif queue.settings.ageing_ms:
         # Only heads get `Aged` events, so derive each request's level from its own wait.
         levels = np.maximum(levels, (state.now_ms - fields.queued_ms) // queue.settings.ageing_ms)
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
@@ -418,7 +425,7 @@ def _effective_rank(state: State, queued: Queued) -> tuple[_Urgency, drf.Request
 
 
 def _urgency(state: State, queued: Queued) -> _Urgency:
-    """Return a request's class, which it shares with its bucket's head, and its subpriority."""
+    """Return a request's class and its subpriority."""
     # Look up by ID, because `queued` may be just one alternative of the request.
     pending = state.queue.requests.get(queued.request_id)
     queue_class = priority_class(state, queued.priority, pending)
@@ -431,6 +438,8 @@ def _urgency(state: State, queued: Queued) -> _Urgency:
 def priority_class(state: State, priority: int, pending: PendingRequest | None) -> int:
     """Return the class for a priority, including ageing if the request is pending."""
     level = state.queue.buckets.level.item(pending.slot) if pending is not None else 0
+    if level and pending and state.rules.bounded_ageing and not state.queue.is_head(pending.queued):
+        level = 0
     return min(state.queue.base_class(priority) + level, OVERDUE)
 
 

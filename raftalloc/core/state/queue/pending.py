@@ -1,8 +1,8 @@
 """Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests.
 
-Equivalent requests share a *bucket*, whose oldest request is its *head*. A request gains one
-priority class per ageing interval, up to `OVERDUE`. Freed capacity is then kept for it in a *hold*
-(see `scheduler.order.overdue`).
+Equivalent requests share a *bucket*, whose oldest request is its *head*. A starved head rises to
+the class `OVERDUE` (see `scheduler.order.ageing`). Freed capacity is kept for it, and for the first
+blocked requests, in a *hold*.
 
 A hold waits for *open-ended* allocations, which have no end time, but only for `Queue.hold_ms`. If it
 expires, the allocations that were already running at its start count as *long-running*. The next hold
@@ -36,6 +36,7 @@ from raftalloc.core.model.grades import GRADE_MIN, preemptor_grade
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.queue.buckets import QueueBuckets
 from raftalloc.core.state.queue.columns import QueueColumns
+from raftalloc.core.state.queue.overdue_use import OverdueUse
 from raftalloc.core.state.queue.search_budget import SearchBudget
 
 PENDING_MAX = 1 << 20
@@ -116,6 +117,7 @@ class Queue:
         # Open-ended allocations granted before this time have outlasted some request's hold.
         self.long_running_ms = 0
         self.search_budget = SearchBudget()
+        self.overdue_use = OverdueUse()
         self._by_type: dict[str, OrderedDict[int, int]] | None = None
 
     def add(
@@ -280,7 +282,7 @@ class Queue:
         return CRITICAL if self.settings.order in (FAIR_SHARE, FAIR_TREE) else priority
 
     def ageing_due_ms(self, pending: PendingRequest) -> int:
-        """Return when a request next gains a priority class, or 0 if never."""
+        """Return when a request next gains a class, or 0 if never. Unused with `bounded_ageing`."""
         level = pending.level
         ageing_ms = self.settings.ageing_ms
         if not ageing_ms or self.base_class(pending.queued.priority) + level >= OVERDUE:
@@ -288,7 +290,7 @@ class Queue:
         return pending.queued_ms + ageing_ms * (level + 1)
 
     def level_at(self, pending: PendingRequest, now_ms: int) -> int:
-        """Return the classes that a request has earned by `now_ms`, even if not yet applied."""
+        """Return the classes earned by `now_ms`, even if not yet applied. Unused with `bounded_ageing`."""
         max_level = OVERDUE - self.base_class(pending.queued.priority)
         if not self.settings.ageing_ms:
             return pending.level

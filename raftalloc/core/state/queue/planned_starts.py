@@ -5,7 +5,7 @@ There are three kinds, all stored as `Promised`:
 - A backfill plan. A request later in the queue may use its capacity only if it ends by `start_ms`.
 - A *claim* (`Promised.held`) belongs to a preemptor. No other request may use the capacity that its
   victims free, even briefly.
-- An *overdue hold* belongs to a request that has aged past every priority. It also waits for
+- An *overdue hold* belongs to an overdue request, or to one of the first blocked ones. It also waits for
   allocations that have no end time, so it stays in force after `start_ms`, until `expires_ms`.
 
 A request has one or more *members*, each of which becomes an allocation. The event lists their

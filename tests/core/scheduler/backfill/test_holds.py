@@ -57,8 +57,12 @@ def harness(request):
     return new_harness(*FOUR_CORES[request.param])
 
 
-def test_overdue_request_starts_behind_holders_without_durations(harness):
-    assert start_behind_stream(harness, HOUR) == 2 * HOUR
+def test_lower_priority_without_durations_does_not_overtake(harness):
+    assert start_behind_stream(harness, HOUR) == 90 * MINUTE
+
+
+def test_rules_3_hold_only_for_an_overdue_request():
+    assert start_behind_stream(new_harness(node("n1", cpu=4), rules=3), HOUR) == 2 * HOUR
 
 
 def test_durations_protect_a_request_before_it_is_overdue(harness):
@@ -92,7 +96,7 @@ def test_resubmitting_with_a_short_wait_does_not_renew_a_hold(harness):
         )
         for hour in range(8)
     ]
-    assert [each.status == GRANTED for each in outcomes] == [True] + [False] * 4 + [True] * 3
+    assert [each.status == GRANTED for each in outcomes] == [False] * 5 + [True] * 3
 
 
 def test_expired_hold_moves_to_another_node():
@@ -155,6 +159,7 @@ def test_holder_of_an_awaited_device_may_grow_in_another_kind():
 def test_request_that_could_preempt_the_owner_passes_its_hold(harness):
     settings = SetQueue(preemption=commands.LOWER_PRIORITY)
     harness.advance_and_submit(0, settings, allocate(cpu=2), large(priority=LOW))
+    harness.advance_and_submit(1, allocate(cpu=1, priority=LOW))  # Passes it over.
     assert (
         harness.advance_and_submit(4 * HOUR, allocate(cpu=1, priority=LOW)).rejection.number(
             "request"
@@ -179,10 +184,10 @@ def test_guaranteed_request_passes_the_hold_of_a_borrower():
     )
 
 
-def test_disabling_ageing_ends_a_hold(harness):
+def test_greedy_backfill_ends_the_hold_of_a_request_that_is_not_overdue(harness):
     harness.advance_and_submit(0, allocate(cpu=2), large())
     small = harness.advance_and_submit(HOUR, allocate(cpu=1, wait_ms=WEEK))
-    harness.advance_and_submit(HOUR + 1, SetQueue(ageing_ms=0))
+    harness.advance_and_submit(HOUR + 1, SetQueue(backfill=commands.GREEDY))
     assert started_ms(harness, small) == HOUR + 1
 
 

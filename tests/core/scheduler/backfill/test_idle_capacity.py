@@ -20,13 +20,14 @@ def started_ms(harness, request):
 
 def fleet_with_one_holder_per_node(nodes):
     fleet = [node(f"n{number}", cpu=16, disk=1) for number in range(nodes)]
-    return Harness(*fleet, allocate("service", cpu=1, disk=1, count=nodes), now_ms=0)
+    return Harness(*fleet, allocate("service", cpu=1, disk=1, count=nodes, priority=LOW), now_ms=0)
 
 
 @pytest.mark.slow
 def test_short_work_uses_a_fleet_that_is_held_for_a_low_gang():
     harness = fleet_with_one_holder_per_node(8)
     harness.submit(allocate(cpu=16, count=8, gang=True, priority=LOW, wait_ms=2 * DAY))
+    harness.submit(allocate("overtaker", cpu=1))
     short = allocate("check", cpu=1, priority=CRITICAL, duration_ms=5 * SECOND)
     for at_ms in range(4 * HOUR, 8 * HOUR, 25 * MINUTE):
         assert harness.advance_and_submit(at_ms, allocate(cpu=1)).status == REJECTED
@@ -41,6 +42,7 @@ def test_short_work_uses_a_fleet_that_is_held_for_a_low_gang():
 def test_stream_of_short_work_delays_an_overdue_request_by_one_run(setup, wait_ms):
     harness = Harness(*setup, allocate(cpu=1, lease_ttl_ms=4 * HOUR + 10 * MINUTE), now_ms=0)
     large = harness.submit(allocate(cpu=8, priority=LOW, wait_ms=WEEK))
+    harness.submit(allocate(cpu=1, lease_ttl_ms=4 * HOUR + MINUTE))  # Passes it over.
     short = allocate(cpu=1, priority=CRITICAL, duration_ms=5 * MINUTE, wait_ms=wait_ms)
     outcomes = [harness.advance_and_submit(4 * HOUR + n * MINUTE, short) for n in range(20)]
     assert [each.status == GRANTED for each in outcomes] == [True] * 10 + [False] * 10
@@ -48,7 +50,7 @@ def test_stream_of_short_work_delays_an_overdue_request_by_one_run(setup, wait_m
 
 
 @pytest.mark.parametrize(("nodes", "held"), [(4, 1), (30, 3)])
-def test_overdue_requests_hold_about_a_tenth_of_the_nodes(nodes, held):
+def test_blocked_requests_hold_about_a_tenth_of_the_nodes(nodes, held):
     harness = fleet_with_one_holder_per_node(nodes)
     harness.submit(*(allocate(name, cpu=16, wait_ms=WEEK) for name in "abcdef"))
     filler = allocate("other", cpu=15, count=nodes, wait_ms=1)
@@ -59,7 +61,8 @@ def test_overdue_requests_hold_about_a_tenth_of_the_nodes(nodes, held):
 def test_hold_on_other_nodes_does_not_delay_a_requests_turn():
     harness = Harness(node("n1", cpu=4, disk=9), node("n2", cpu=4, memory=9), now_ms=0)
     for kind in ("disk", "memory"):
-        harness.submit(allocate(cpu=1, **{kind: 1}), allocate(cpu=4, wait_ms=WEEK, **{kind: 1}))
+        holder = allocate(cpu=1, priority=LOW, **{kind: 1})
+        harness.submit(holder, allocate(cpu=4, wait_ms=WEEK, **{kind: 1}))
     assert harness.advance_and_submit(3 * HOUR, allocate(cpu=1)).status == REJECTED
 
 

@@ -5,7 +5,8 @@ starts in the copy must also start under a stream of small requests, as soon as 
 were running when it became overdue have ended.
 
 Backfill trusts durations. If holders end long before theirs, work that was backfilled behind them
-must end too, so only the first start is required, a few run times later.
+must end too, so only the first start is required, a few run times later. The overdue rank lasts for
+one start too, except under FIFO.
 """
 
 from dataclasses import replace
@@ -108,7 +109,8 @@ def check_against_brute_force(seed, replicas=None):
                 harness.release(each)
                 harness.submit(small(), small())
         harness.submit(small(), small())
-        if sum(map(harness.started, ids)) >= (1 if may_end_early else sum(expected)):
+        covers_bucket = harness.state.queue.settings.order == commands.FIFO and not may_end_early
+        if sum(map(harness.started, ids)) >= (sum(expected) if covers_bucket else 1):
             return had_to_wait
         had_to_wait = step >= overdue_step
         if step >= overdue_step + RUN_STEPS and not may_end_early:

@@ -67,7 +67,8 @@ def test_request_that_cannot_be_preempted_keeps_its_turn(low, high):
 
 
 @pytest.mark.parametrize(("hours", "winner"), [(3, "high"), (4, "low")])
-def test_aged_request_yields_until_it_is_overdue(hours, winner):
+def test_under_rules_3_an_aged_request_yields_until_it_is_overdue(hours, winner):
     requests = request("low", c.LOW), request("high", c.HIGH)
-    granted, _ = compete([c.SetQueue(preemption=c.LOWER_PRIORITY)], *requests, gap_ms=hours * HOUR)
+    settings = [c.SetQueue(preemption=c.LOWER_PRIORITY)]
+    granted, _ = compete(settings, *requests, gap_ms=hours * HOUR, rules=3)
     assert granted[0] == winner

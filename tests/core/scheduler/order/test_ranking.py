@@ -38,7 +38,8 @@ def test_under_fifo_neither_priority_nor_age_nor_share_counts(harness):
     assert harness.last_events(Aged) == []
 
 
-def test_only_a_bucket_head_ages_and_its_successor_catches_up(harness):
+def test_under_rules_3_only_a_bucket_head_ages_and_its_successor_catches_up():
+    harness = Harness(node("n1", cpu=1000), allocate("x", cpu=1000), rules=3)
     harness.submit_at(1000, SetQueue(order=commands.PRIORITY, ageing_ms=100))
     for at_ms in (1001, 1050, 1060):
         harness.submit_at(at_ms, allocate("a", cpu=1000, wait_ms=9000, priority=commands.LOW))
@@ -48,7 +49,8 @@ def test_only_a_bucket_head_ages_and_its_successor_catches_up(harness):
     assert harness.last_events(Aged) == [Aged(3, 2)]
 
 
-def test_a_request_is_overdue_after_the_stated_time_and_never_sooner(harness):
+def test_under_rules_3_a_request_is_overdue_after_the_stated_time_and_never_sooner():
+    harness = Harness(node("n1", cpu=1000), allocate("x", cpu=1000), rules=3)
     harness.submit_at(1000, SetQueue(order=commands.PRIORITY_WITH_FAIRSHARE, ageing_ms=100))
     harness.submit_at(1000, allocate("x", cpu=1000, wait_ms=9000, priority=commands.LOW))
     harness.submit_at(1399, allocate("b", cpu=1000, wait_ms=9000, priority=commands.CRITICAL))

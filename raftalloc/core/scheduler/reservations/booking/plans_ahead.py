@@ -3,7 +3,8 @@
 A stream of reservations could otherwise starve that work. A *plan* is a `PlannedStart`: capacity on
 certain nodes and providers that is kept for a pending request from a given time. A reservation respects:
 
-- The plan of an *overdue* request, which has aged past every priority.
+- The plan of an *overdue* request, which ranks above every priority. With the rule `ranked_holds`, also
+  that of a request of a higher priority that has waited for an ageing interval.
 - With the rule `booking_precedence`, a *claim*: the plan that keeps what victims free for the request
   that preempts them. Without that rule, a claim counts only if its request is overdue.
 - The *wait holds* that `waits.holds_ahead` selects. These keep capacity for migrations and
@@ -26,6 +27,7 @@ from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.backfill.planned_quota import find_conflict
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.order.ranking import is_overdue
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import DISTANT_MS
@@ -104,10 +106,17 @@ def _goes_first(state: State, plan: PlannedStart, priority: int) -> bool:
     pending = state.queue.requests[plan.event.request_id]
     if pending.queued.priority < priority:
         return False
-    if not (is_overdue(state, pending) or (plan.is_claim and state.rules.booking_precedence)):
+    is_claim = plan.is_claim and state.rules.booking_precedence
+    if not (is_overdue(state, pending) or is_claim or _is_long_ahead(state, pending, priority)):
         return False
     # Ignore a plan on a removed node. A timer can book a reservation before that plan is dropped.
     return all(state.fleet.row(supplier) >= 0 for supplier in plan.amounts)
+
+
+def _is_long_ahead(state: State, pending: PendingRequest, priority: int) -> bool:
+    """Return whether a request is above a priority, and has waited for an ageing interval."""
+    has_waited = 0 < state.queue.settings.ageing_ms <= state.now_ms - pending.queued_ms
+    return state.rules.ranked_holds and pending.queued.priority > priority and has_waited
 
 
 def _until_ms(state: State, plan: PlannedStart) -> int:

@@ -10,7 +10,7 @@ request names: the sharer itself, or one below it. A *draw* is an allocation fro
 
 Alike requests wait in a queue *bucket*, in arrival order. Its *head* is its first request, its *slot*
 is its index in the bucket arrays, and its *level* is the number of priority classes that the head has gained
-by ageing. A request is *overdue* once it has aged past every priority. A *group* is the reservations,
+by ageing. A request is *overdue* once it ranks above every priority. A *group* is the reservations,
 one per node, that were made together and are shared as one.
 
 Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
