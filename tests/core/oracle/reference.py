@@ -567,7 +567,7 @@ class World(Limits, QueueOrder, NodeLoad):
             case events.LeaderTook():
                 self.stop_charging_overdue()
                 for live in self.live.values():
-                    if live.expires_ms:
+                    if live.expires_ms and not event.restart:
                         later = live.expires_ms + event.gap_ms
                         live.expires_ms = min(later, live.ends_ms or later)
 

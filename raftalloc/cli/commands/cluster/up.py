@@ -44,15 +44,24 @@ Directory = Annotated[
 ]
 
 
+def _explicit_size(context: typer.Context, value: int) -> int | None:
+    """Return None unless `--replicas` was given, so that an existing cluster keeps its size."""
+    source = context.get_parameter_source("replicas")
+    return None if source is None or source.name == "DEFAULT" else value
+
+
 @local_command
 def up(
     as_json: bool,
     replicas: Annotated[
         int | None,
         typer.Option(
-            "--replicas", "-n", help="Number of replicas: 1, 3 or 5. Default: 3 for a new cluster."
+            "--replicas",
+            "-n",
+            help="Number of replicas of a new cluster: 1, 3 or 5.",
+            callback=_explicit_size,
         ),
-    ] = None,
+    ] = DEFAULT_REPLICAS,
     config: Annotated[
         Path | None,
         typer.Option(
