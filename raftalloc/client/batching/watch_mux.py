@@ -22,7 +22,8 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.client.rpc.retry import check_timeout, jitter, loop_time
+from raftalloc.client.rpc.jitter import jitter
+from raftalloc.client.rpc.retry import check_timeout, loop_time
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.rpc.streams import closing, drop_seen_events, watch
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable

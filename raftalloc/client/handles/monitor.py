@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.multiplex import FOLLOWED_IDS_MAX
 from raftalloc.api.v1 import notices_pb2, types_pb2
+from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S
-from raftalloc.client.rpc.retry import jitter, long_poll_backoff, loop_time
+from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import (
     Forbidden,

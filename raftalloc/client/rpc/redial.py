@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from raftalloc.client.rpc.retry import jitter
+from raftalloc.client.rpc.jitter import jitter
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import asyncio
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.rpc.retry import jitter
+from raftalloc.client.rpc.jitter import jitter
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:

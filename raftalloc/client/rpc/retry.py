@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -37,10 +36,19 @@ from raftalloc.client.rpc.idempotency import (
     is_acknowledgement_unknown,
     is_session_expired,
 )
+from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S, URGENT_PING_AFTER_S
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
-from raftalloc.client.rpc.status import DELAY, PING_AFTER, READ, RULES, TARGET, UnknownMethod
+from raftalloc.client.rpc.status import (
+    DELAY,
+    PING_AFTER,
+    READ,
+    RULES,
+    TARGET,
+    UNHURRIED_DELAY_S,
+    UnknownMethod,
+)
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -72,8 +80,6 @@ OUTAGE_CONFIRM_S: Final = 1.0
 """How long a call keeps trying during a long outage: enough to reconnect to a restarted replica."""
 BACKGROUND_DOUBLINGS_MAX: Final = 3
 """A background call backs off to eight times its delay: about 8% of a lease at most."""
-UNHURRIED_DELAY_S: Final = 0.2
-"""The delay of a lease that outlasts several attempts, so that its renewal need not probe other replicas."""
 LONG_POLL_BACKOFF_S: Final = 0.75
 LONG_POLL_BACKOFF_S_MAX: Final = 4.0
 CLOSE_TIMEOUT_S: Final = 1.0
@@ -540,11 +546,6 @@ class Caller:
 def loop_time() -> float:
     """Return the running event loop's monotonic time, in seconds."""
     return asyncio.get_running_loop().time()
-
-
-def jitter() -> float:
-    """Return a random number in [0, 1), independent across clients."""
-    return int.from_bytes(os.urandom(4)) / (1 << 32)
 
 
 async def long_poll_backoff(failures: int) -> None:

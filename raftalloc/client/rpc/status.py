@@ -61,6 +61,8 @@ TARGET: Final = "raftalloc-target"
 # Options for the call stream, in seconds. They pass through `Transport` as metadata.
 DELAY: Final = "raftalloc-delay"
 """Marks a background call, and gives the time for which the cluster may hold it back."""
+UNHURRIED_DELAY_S: Final = 0.2
+"""The delay of a lease that outlasts several attempts, so that its renewal need not probe other replicas."""
 PING_AFTER: Final = "raftalloc-ping-after"
 """Marks a long poll, and gives the silence after which its connection is tested."""
 

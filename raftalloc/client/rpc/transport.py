@@ -19,8 +19,14 @@ from google.protobuf.message import DecodeError, Message
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import Redialer
-from raftalloc.client.rpc.retry import UNHURRIED_DELAY_S
-from raftalloc.client.rpc.status import DELAY, ERROR, PING_AFTER, from_rpc_error, parse_trailers
+from raftalloc.client.rpc.status import (
+    DELAY,
+    ERROR,
+    PING_AFTER,
+    UNHURRIED_DELAY_S,
+    from_rpc_error,
+    parse_trailers,
+)
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
 from raftalloc.errors import OutcomeUnknown, Unauthenticated, Unavailable
 

@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.cards import CardNames, format_cards, read_card_names
+from raftalloc.cli.commands.requests.cards import CardNames, format_cards, read_card_names
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.job.labels import job_columns
 from raftalloc.cli.request_options import DEFAULT_AGENT

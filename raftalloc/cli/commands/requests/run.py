@@ -18,8 +18,8 @@ import typer
 from raftalloc.agent.devices import cuda_visible_devices
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.requests.default_quota import use_own_quota
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.cli.default_quota import use_own_quota
 from raftalloc.cli.job.environment import (
     AGENT_ID,
     AGENT_TYPE,
