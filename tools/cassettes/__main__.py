@@ -127,7 +127,7 @@ async def replay(
         cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
         await stack.enter_async_context(cluster)
         cluster.start()
-        await cluster.wait_leader()
+        await cluster.wait_leader(seconds=300)
         manager = ResourceManager(endpoints=cluster.endpoints, tls=cluster.tls, timeout=60)
         await stack.enter_async_context(manager)
         listed = {name: {"list": name} for name in limits if name != UNLISTED}

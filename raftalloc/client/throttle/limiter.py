@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import threading
 import time
 from collections.abc import Coroutine, Generator, Iterator
@@ -29,6 +30,11 @@ if TYPE_CHECKING:
 _TIMEOUT_S_MAX: Final = DURATION_MS_MAX // 1000
 _Bills = tuple[Bill, Bill, Bill]
 """The `bill`, `least` and `slack` of a `Waiter`."""
+
+
+@functools.lru_cache(1_024)
+def _check_model(model: str) -> str:
+    return check_name(model, field="model")
 
 
 class _Limiter:
@@ -58,7 +64,10 @@ class _Limiter:
     def _driver_for(self, model: str) -> Driver:
         if model == "":
             return self._driver or self._find_driver("")
-        return self._find_driver(check_name(model, field="model"))
+        is_text = type(model) is str
+        return self._find_driver(
+            _check_model(model) if is_text else check_name(model, field="model")
+        )
 
 
 class RateLimiter(_Limiter):

@@ -7,7 +7,6 @@ import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
@@ -35,6 +34,9 @@ TOKENS_PER_SECOND: Final = 100
 REPORT_LAG_SECONDS: Final = 2.5
 """The mean age of the progress that the cluster knows."""
 _clock: Final = SystemClock()
+# These stand in until the headers arrive, and are never fed.
+_NO_BODY: Final = ResponseReader()
+_NO_EVENTS: Final = ResponseReader("text/event-stream")
 
 
 class NetworkErrors(NamedTuple):
@@ -49,8 +51,7 @@ class NetworkErrors(NamedTuple):
     failures: tuple[type[BaseException], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(NamedTuple):
     """The expected cost of a request.
 
     Attributes:
@@ -70,8 +71,7 @@ class Plan:
     hides_cost: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Quote:
+class Quote(NamedTuple):
     """A plan for one caller, with the evidence of its earlier calls and the cluster's pricing."""
 
     plan: Plan
@@ -82,8 +82,11 @@ class Quote:
     def price(self, tokens: Tokens) -> TokenUsage:
         if not any(tokens):
             return TokenUsage()
+        pricing = self.pricing()
+        if not (pricing and pricing.list_provider):
+            return TokenUsage(*tokens, estimated=True)
         details = Details(tier=self.plan.tier)
-        return bill(Counts(*tokens), details, self.plan.model, self.pricing(), is_exact=False)
+        return bill(Counts(*tokens), details, self.plan.model, pricing, is_exact=False)
 
     def generated(self, seconds: float) -> Tokens:
         """Estimate the usage of a call that has run for some time and shown no output."""
@@ -114,7 +117,7 @@ class Exchange(ABC):
         self.feedback: Feedback | None = None
         self._status = 0
         self._headers: Mapping[str, str] = {}
-        self._reader = ResponseReader()
+        self._reader = _NO_BODY
         self._has_ended = False
         self._is_waiting = False
         self._idle_sweeps = 0
@@ -181,7 +184,7 @@ class Call(Exchange):
         # Reentrant, because the garbage collector can close the response on the sweeper's thread.
         self._lock = threading.RLock()
         if plan.is_stream:
-            self._reader = ResponseReader("text/event-stream")
+            self._reader = _NO_EVENTS
 
     def on_headers(self, status: int, headers: Mapping[str, str]) -> None:
         super().on_headers(status, headers)

@@ -64,6 +64,8 @@ def find_usage(document: JsonObject) -> JsonObject:
 
 def usage_in_headers(headers: Mapping[str, str]) -> JsonObject:
     """Return the counts that Bedrock gives for a model whose own response may have none."""
+    if "x-amzn-bedrock-input-token-count" not in headers:
+        return {}
     usage = {}
     for side in ("input", "output"):
         text = headers.get(f"x-amzn-bedrock-{side}-token-count", "")
@@ -86,6 +88,8 @@ def read_units(usage: JsonObject) -> dict[str, float]:
 def read_hosted_tools(document: JsonObject, details: Details) -> dict[str, float]:
     """Count the searches in a response. Its usage leaves out such fees, so the bill is an estimate."""
     units: dict[str, float] = {}
+    if "output" not in document and "candidates" not in document:
+        return units
     for item in map(as_object, as_list(document.get("output"))):
         if item.get("type") in _PAID_TOOLS:
             details.has_unpriced_part = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Final
 
@@ -39,6 +40,7 @@ _MODEL_IN_PATH: Final = re.compile(
 )
 
 
+@functools.lru_cache(256)
 def counts_tokens(path: str) -> bool:
     """Check for a token counting endpoint, which is free and has a limit of its own."""
     return bool(_TOKEN_COUNTING.search(path))
@@ -50,9 +52,14 @@ def stored_response_id(path: str) -> str:
     return match[1] if match else ""
 
 
+@functools.lru_cache(256)
+def _is_free(path: str) -> bool:
+    return bool(_FREE.search(path))
+
+
 def runs_model(path: str, body: JsonObject) -> bool:
     """Check for a generation or an embedding. Hosts differ in their paths, so the body decides."""
-    if counts_tokens(path) or _FREE.search(path):
+    if counts_tokens(path) or _is_free(path):
         return False
     if path.endswith(_GENERATION_PATHS) or _OTHER_MODEL_PATHS.search(path):
         return True
@@ -60,6 +67,7 @@ def runs_model(path: str, body: JsonObject) -> bool:
     return has_prompt and ("max_tokens" in body or bool(model_name(path, body)))
 
 
+@functools.lru_cache(256)
 def embeds(path: str) -> bool:
     return bool(_EMBEDDING.search(path))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from operator import itemgetter
 from typing import Final, NamedTuple
 
 from raftalloc.integrations.llm.endpoints import embeds, runs_model
@@ -64,7 +63,7 @@ def estimate_tokens(path: str, body: JsonObject) -> Tokens:
         for field, value in body.items()
         if field in _TEXT_FIELDS or (isinstance(value, list | dict) and field not in _SETTINGS)
     )
-    if size := first_count(body, UPLOAD_BYTES):
+    if UPLOAD_BYTES in body and (size := first_count(body, UPLOAD_BYTES)):
         prompt += -(-size // AUDIO_BYTES_PER_TOKEN) if "/audio/" in path else ATTACHMENT_TOKENS
     if embeds(path):
         return Tokens(prompt, 0)
@@ -83,14 +82,17 @@ def output_limit(body: JsonObject, default: int = 0) -> int:
 
 def declared_limit(body: JsonObject) -> tuple[str, int]:
     """Return the name and value of a request's output limit, or ("", 0)."""
-    limits: list[tuple[str, int | None]] = [
-        (field, first_count(body, field)) for field in OUTPUT_LIMITS if field in body
-    ]
+    name = ""
+    largest = 0
+    for field in OUTPUT_LIMITS:
+        if field in body and (limit := first_count(body, field) or 0) > largest:
+            name = field
+            largest = limit
     for group, field in _NESTED_LIMITS:
-        if group in body:
-            limits.append((field, first_count(as_object(body[group]), field)))
-    declared = [(field, limit) for field, limit in limits if limit]
-    return max(declared, key=itemgetter(1), default=("", 0))
+        if group in body and (limit := first_count(as_object(body[group]), field) or 0) > largest:
+            name = field
+            largest = limit
+    return name, largest
 
 
 def _largest_count(body: JsonObject, fields: tuple[str, ...]) -> int:

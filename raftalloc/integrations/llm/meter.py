@@ -15,7 +15,7 @@ from raftalloc.integrations.llm.counting import choose_counting
 from raftalloc.integrations.llm.estimate import Tokens, declared_limit, estimate_tokens
 from raftalloc.integrations.llm.forecast import Forecast, Forecaster, Unknowns
 from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object
-from raftalloc.integrations.llm.pricing import load_list_prices
+from raftalloc.integrations.llm.pricing import Counts, load_list_prices
 from raftalloc.integrations.llm.prompt_cache import Prediction, PromptCache
 from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import explain_rejection, unmetered_call
@@ -150,21 +150,19 @@ class Meter:
 
     def _on_settled(self, call: Call, reader: ResponseReader) -> None:
         self._sweeper.forget(call)
-        if reader.has_final_usage:
-            self._learn(call.quote, reader)
+        if reader.exact_counts:
+            self._learn(call.quote, reader.exact_counts, reader.response_id)
         if reader.reported.used_cache:
             self._prompt_cache.confirm(call.plan.cache)
         if reader.pending_id:
             self._unfinished.put(reader.pending_id, call)
 
-    def _learn(self, quote: Quote, reader: ResponseReader) -> None:
+    def _learn(self, quote: Quote, counts: Counts, response_id: str) -> None:
         plan = quote.plan
-        counts, is_exact = reader.reported.resolve(plan.estimate, is_final=True)
-        if is_exact:
-            actual = Tokens(sum(counts) - counts.output, counts.output)
-            self._forecaster.record(quote.caller, plan.model, plan.estimate, plan.unknowns, actual)
-            if reader.response_id:
-                self._forecaster.record_response(quote.caller, reader.response_id, actual)
+        actual = Tokens(sum(counts) - counts.output, counts.output)
+        self._forecaster.record(quote.caller, plan.model, plan.estimate, plan.unknowns, actual)
+        if response_id:
+            self._forecaster.record_response(quote.caller, response_id, actual)
 
 
 def _check_estimate(estimate: object) -> Tokens:

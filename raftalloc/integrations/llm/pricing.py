@@ -66,6 +66,8 @@ class Details:
     @property
     def fits_flat_prices(self) -> bool:
         """Whether one model's price for each dimension gives the exact bill."""
+        if not (self.units or self.parts):
+            return not (self.tier or self.has_unpriced_part)
         has_surcharge = any("audio" in name or "tokens" not in name for name in self.units)
         has_other_model = any(model for model, _ in self.parts)
         return not (self.tier or has_surcharge or has_other_model or self.has_unpriced_part)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
-from raftalloc.integrations.llm.pricing import bill
+from raftalloc.integrations.llm.pricing import Counts, bill
 from raftalloc.integrations.llm.usage import ReportedUsage
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ class ResponseReader:
         is_background: Whether the provider goes on generating if the connection closes.
         pending_id: The ID of a response that was still running at the last report.
         response_id: The ID of a finished response that a later request can continue.
+        exact_counts: The final counts, once `usage` has found them to be exact.
         reported: The provider's own counts.
     """
 
@@ -41,6 +42,7 @@ class ResponseReader:
         self.error: JsonObject = {}
         self.pending_id = ""
         self.response_id = ""
+        self.exact_counts: Counts | None = None
         self.reported = ReportedUsage()
         framing = stream_framing(content_type)
         self._is_stream = framing is not None
@@ -91,6 +93,8 @@ class ResponseReader:
             streamed = max(-(-self._content_bytes // BYTES_PER_TOKEN), self._deltas)
             estimate = Tokens(estimate.input, streamed)
         counts, is_exact = self.reported.resolve(estimate, is_final=self._has_final_usage)
+        if is_exact:
+            self.exact_counts = counts
         return bill(counts, self.reported.details, model, pricing, is_exact=is_exact)
 
     def _read_event(self, event: JsonObject) -> None:

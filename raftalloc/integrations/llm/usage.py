@@ -5,6 +5,7 @@ The format is recognized by its fields, because a gateway's address does not ide
 
 from __future__ import annotations
 
+import operator
 from typing import Final
 
 from raftalloc.integrations.llm.dialects import find_usage, read_hosted_tools, read_units
@@ -56,7 +57,7 @@ class ReportedUsage:
         prompt = as_object(usage.get("prompt_tokens_details") or usage.get("input_tokens_details"))
         cache = as_object(prompt.get("cache_creation_token_details"))
         counts = self._read(usage, prompt, cache)
-        parts = self._read_iterations(usage)
+        parts = self._read_iterations(usage) if "iterations" in usage else []
         # Gemini's early counts are provisional, and Anthropic's include an iteration that is later listed apart.
         may_fall = bool(parts) or "usageMetadata" in document
         for name, earlier in self._counts.items():
@@ -115,8 +116,10 @@ class ReportedUsage:
             # Anthropic's first event reports one output token, whatever follows.
             output = max(output or 0, fallback.output)
             is_exact = False
-        parts = [_split(prompt, output, counts), *(part for _, part in self.details.parts)]
-        return Counts(*map(sum, zip(*parts, strict=True))), is_exact
+        whole = _split(prompt, output, counts)
+        for _, part in self.details.parts:
+            whole = Counts(*map(operator.add, whole, part))
+        return whole, is_exact
 
     def _read(self, usage: JsonObject, *details: JsonObject) -> dict[str, int]:
         sources = (usage, as_object(usage.get("cache_creation")), *details)
