@@ -92,7 +92,7 @@ def compare_with_easy(
 
 def _cores(task: Task) -> int:
     """Return a job's processors. The trace reader groups those of a very large job into members."""
-    return task.count * dict(task.demand)["cpu"] // 1000
+    return task.count * dict(task.demand).get("cpu", 1000) // 1000
 
 
 def _measure_log(context: Context, path: Path) -> None:
