@@ -9,7 +9,6 @@ from raftalloc.api.v1 import analytics_pb2, ledger_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.rate_limits import BILLED_DIMENSIONS
 from raftalloc.client.model.usage import parse_rates
-from raftalloc.core.model.costs import LIST
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 from raftalloc.values.prices import parse_token_price
@@ -19,6 +18,8 @@ from raftalloc.values.zones import parse_zone
 Price = ledger_pb2.Rate | analytics_pb2.TokenRate
 TokenRates = Mapping[str, Mapping[str, Amount | Mapping[str, Amount]]]
 """Prices per million by provider, then optionally by model, then by dimension."""
+LIST: Final = "list"
+"""The `TokenRate.dimension` that names the source of a provider's list prices."""
 FROM: Final = " from "
 """Joins an imported price and its source, as in `2.5 from openai`."""
 
