@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.analytics.analysis import bottlenecks
+from raftalloc.analytics.analysis import bottlenecks, trends
 from raftalloc.analytics.analysis import cost as cost_report
 from raftalloc.analytics.analysis.history import View
-from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest, CostRequest
+from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest, CostRequest, TrendsRequest
 from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit, SettlePermit
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
@@ -86,3 +86,11 @@ def test_refused_call_is_a_bottleneck_of_its_quota():
         "team",
         1,
     )
+
+
+def test_trends_count_the_tokens_of_calls_that_carry_their_cost():
+    log = RecordedLog(LIMIT)
+    log.at(1, *call(costed_input_tokens=70, cost_nanos=5000, output_tokens=7))
+    log.at(HOUR)
+    found = {each.metric: sum(each.values) for each in log.analyze(trends, TrendsRequest()).trends}
+    assert found["api_tokens"] == 77
