@@ -117,6 +117,9 @@ def fit_pattern(hourly: Floats, end_ms: int) -> Pattern | None:
     hourly = np.trim_zeros(hourly, "f")
     if len(hourly) < DAY:
         return None
+    if 0 < (missing := WEEK - len(hourly)) <= DAY:
+        # Six days already show the weekend, so the next day stands in for the rest of the week.
+        hourly = np.concatenate([hourly[DAY - missing : DAY], hourly])
     growth = _steady_growth(_daily(hourly))
     level = hourly - growth * np.arange(-len(hourly), 0)
     rates, upper = _fit_level(level)
