@@ -165,7 +165,7 @@ def _find_rates(
     provider_id: str, name: str, tier: tuple[str, str] | None, minute: int
 ) -> _Rates | None:
     provider = data_snapshot.find_provider_by_id(_PROVIDERS, provider_id)
-    model = provider and provider.find_model(name, all_providers=_PROVIDERS)
+    model = provider.find_model(name, all_providers=_PROVIDERS) if provider else None
     if provider is None or model is None:
         return None
     # A reseller's tiers are not those of the model's maker.
