@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -95,7 +95,7 @@ class _Ledger:
         rows = self._reader.query(query).rows
         bills = collect_bills((row.group[1:], row.values) for row in rows)
         pricing = Pricing(self._prices, defaultdict(float))
-        mean_prices = Counter[tuple[str, str]]()
+        mean_prices: dict[tuple[str, str], float] = defaultdict(float)
         for (_, provider, model), bill in bills.items():
             cost = analytics_pb2.GroupCost()
             pricing.add_bill(cost, provider, model, bill)
