@@ -242,7 +242,7 @@ def must_wait_for_turn(
     """Return whether the plans of old requests cover `PLANNED_PERCENT_MAX` of what a request can use.
 
     Those are the earlier overdue requests. With the rule `ranked_holds`, they are the requests ahead of
-    it that have waited long enough to be overdue, and no turn is needed against a lower priority.
+    it that have waited for an ageing interval, and no turn is needed against a lower priority.
     """
     request_id = queued.request_id
     requests = state.queue.requests
@@ -269,14 +269,13 @@ def must_wait_for_turn(
 def _old_plans_ahead(
     state: State, queued: Queued, plans: Iterable[PlannedStart]
 ) -> list[PlannedStart]:
-    """Select the plans of the requests ahead that have waited long enough to be overdue."""
+    """Select the plans of the requests ahead that have waited for an ageing interval."""
     queue = state.queue
     rank = ranking.QueueRank(state, queued)
     selected = []
     for plan in work.counted(plans, 2):
         owner = queue.requests[plan.event.request_id]
-        intervals = max(OVERDUE - queue.base_class(owner.queued.priority), 1)
-        is_old = 0 < intervals * queue.settings.ageing_ms <= state.now_ms - owner.queued_ms
+        is_old = 0 < queue.settings.ageing_ms <= state.now_ms - owner.queued_ms
         if is_old and not plan.is_claim and rank.is_behind(owner):
             selected.append(plan)
     return selected
