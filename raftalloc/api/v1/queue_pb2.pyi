@@ -409,6 +409,7 @@ class GetQueueRequest(_message.Message):
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
     WITH_BACKLOG_FIELD_NUMBER: _builtins.int
+    EXCLUDED_WORKFLOW_ID_FIELD_NUMBER: _builtins.int
     at_index: _builtins.int
     """If set, reads the historical state at this log index from the receiving replica. See
     docs/api.md.
@@ -417,16 +418,19 @@ class GetQueueRequest(_message.Message):
     """Like `at_index`, but selects the last log index at or before this time."""
     with_backlog: _builtins.bool
     """Whether to include the backlog, which takes one pass over the queue."""
+    excluded_workflow_id: _builtins.str
+    """If set, the backlog leaves out the requests of this workflow."""
     def __init__(
         self,
         *,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
         with_backlog: _builtins.bool = ...,
+        excluded_workflow_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "with_backlog", b"with_backlog"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "excluded_workflow_id", b"excluded_workflow_id", "with_backlog", b"with_backlog"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

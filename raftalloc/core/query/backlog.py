@@ -25,13 +25,17 @@ class Backlog:
     demand: dict[str, int] = field(default_factory=dict)
 
 
-def sum_backlog(state: State, view: TenantView | None = None) -> Iterator[Backlog]:
+def sum_backlog(
+    state: State, view: TenantView | None = None, excluded_workflow: str = ""
+) -> Iterator[Backlog]:
     """Return the totals in order of agent type and priority. O(pending)."""
     totals: dict[tuple[str, int], Backlog] = {}
     for pending in work.counted(state.queue.requests.values(), 3):
         queued = pending.queued
         members = pending.remaining
         if view is not None and not view.sees_request(queued):
+            continue
+        if excluded_workflow and queued.workflow_id == excluded_workflow:
             continue
         key = (queued.agent_type, queued.priority)
         total = totals.get(key) or totals.setdefault(key, Backlog(*key))

@@ -36,7 +36,9 @@ class QueueServicer:
             waiting_count=state.pending_count(),
             index=self._engine.index,
         )
-        for total in sum_backlog(state, call.view(state)) if request.with_backlog else ():
+        if not request.with_backlog:
+            return response
+        for total in sum_backlog(state, call.view(state), request.excluded_workflow_id):
             response.backlog.add(
                 agent_type=total.agent_type,
                 priority=responses.PRIORITIES[total.priority],

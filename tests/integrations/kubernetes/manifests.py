@@ -16,6 +16,7 @@ APPS, CORE = "apis/apps/v1/namespaces/$", "api/v1/namespaces/$"
 class Scenario(NamedTuple):
     """Each step has (path, body) pairs to create, and then the number of running pods by app.
 
+    In place of a pair, a step can name an action: a method of the test's `Run`.
     `holds` gets the sorted node numbers of each app, and checks its constraints.
     """
 
@@ -71,6 +72,13 @@ def job(app, count, *args, **options):
 def queued_job(app, count, *args, suspend=True, **options):
     path, body = job(app, count, *args, gates=[], **options)
     body["metadata"]["labels"], body["spec"]["suspend"] = QUEUED, suspend
+    return path, body
+
+
+def sweep(app, count, *args, **options):
+    """Return a queued Job whose minimum is 1, and that outlives a failed pod."""
+    path, body = queued_job(app, count, *args, **options)
+    body["spec"] |= {"completions": count + 2, "backoffLimit": 6}
     return path, body
 
 
@@ -146,6 +154,8 @@ SERVICE = named(f"{CORE}/services", "a", selector={"app": "a"}, clusterIP="None"
 BUDGET = named(
     "apis/policy/v1/namespaces/$/poddisruptionbudgets", "b", minAvailable=1, selector=select("b")
 )
+FPGA = "example.com/fpga"
+COMPLETE = (["complete_jobs"], {})
 MIG = "nvidia.com/mig-1g.5gb"
 
 SCENARIOS = {
@@ -261,6 +271,21 @@ SCENARIOS = {
         ONE,
         [([pod("a", 7, priority=-10, gates=[])], {"a": 1}), ([queued_job("b", 2, 4)], {"b": 2})],
     ),
+    "sweep-deleted-node": Scenario(
+        THREE, [([sweep("a", 3, 6)], {"a": 3}), (["delete_node"], {"a": 2}), COMPLETE]
+    ),
+    "sweep-drained-node": Scenario(
+        THREE, [([sweep("a", 3, 6)], {"a": 3}), (["drain_node"], {"a": 2}), COMPLETE]
+    ),
+    "sweep-urgent-pod": Scenario(
+        ONE,
+        [([sweep("a", 8)], {"a": 8}), ([pod("b", priority=5_000)], {"a": 7, "b": 1}), COMPLETE],
+    ),
+    "sweep-too-large": Scenario(ONE, [([sweep("a", 3, 4)], {"a": 2}), COMPLETE]),
+    "sweep-from-zero": Scenario(
+        [], [(["autoscale", sweep("a", 2, more={FPGA: 1})], {"a": 2}), COMPLETE]
+    ),
+    "rigid-from-zero": once([], ["autoscale", queued_job("a", 2, more={FPGA: 1})], 2, is_distinct),
     "urgent-group": Scenario(
         THREE,
         [

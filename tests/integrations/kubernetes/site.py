@@ -17,14 +17,18 @@ PRIORITY_CLASSES = "apis/scheduling.k8s.io/v1/priorityclasses"
 LIVE, WAITING = Allocation.STATE_LIVE, Allocation.STATE_WAITING
 
 
-def cli(system, line):
+def admin_environment(system):
     tls = system.cluster.tls
-    environment = {
+    return {
         "RAFTALLOC_ENDPOINTS": ",".join(system.cluster.endpoints),
         "RAFTALLOC_TLS_CA": tls.ca,
         "RAFTALLOC_TLS_CERTIFICATE": tls.certificate,
         "RAFTALLOC_TLS_KEY": tls.key,
     }
+
+
+def cli(system, line):
+    environment = admin_environment(system)
     with ThreadPoolExecutor(1) as thread:  # The command runs an event loop of its own.
         result = thread.submit(CliRunner().invoke, app, shlex.split(line), env=environment).result()
     assert result.exit_code == 0, result.output

@@ -1,6 +1,10 @@
 """The rendered chart: its validity, security settings and handling of values."""
 
+import os
 import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import yaml
@@ -8,6 +12,8 @@ import yaml
 from raftalloc.config import load_config
 from tests.deploy.shipped_files import RULES
 from tests.integrations.kubernetes.chart import CHART, helm_template, render
+from tests.integrations.kubernetes.site import admin_environment, cli
+from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 
 EVERYTHING = {
@@ -234,3 +240,33 @@ def test_the_operators_objects_scrape_every_metrics_port_and_hold_the_shipped_al
     assert scraped == {"replica", "controller", "proxy"}
     refused = helm_template(values={"prometheus": {"podMonitor": True}})
     assert "set prometheus.enabled" in refused.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_controller_gets_its_role_although_a_reservation_awaits_its_nodes(tmp_path):
+    nightly = {
+        "agent_type": "audit",
+        "resources": {"cpu": 8},
+        "cron": "0 2 * * *",
+        "duration": "2h",
+    }
+    setup = {"limits": {"teams": {"audit": {"cpu": 8}}}, "reservations": {"nightly": nightly}}
+    containers = (spec["containers"][0] for spec in pod_specs(render(values={"setup": setup})))
+    job = next(container for container in containers if container["name"] == "roles")
+    files = {
+        each["name"]: each["value"] for each in job["env"] if each["name"] in ("ROLES", "SETUP")
+    }
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    with deployment(tmp_path) as system:
+        environment = {**os.environ, **admin_environment(system), **files, "PATH": path}
+
+        def run(*command):
+            return subprocess.run(
+                command, env=environment, capture_output=True, text=True, check=False
+            )
+
+        assert run(*job["command"]).returncode != 0
+        assert "kubernetes-controller" in run("raftalloc", "export", "config").stdout
+        cli(system, "node register box cpu=8")
+        assert "reservations.audit/nightly" in run(*job["command"]).stdout

@@ -143,7 +143,7 @@ def test_selectors_tolerations_and_the_pod_limit_are_respected(site):
     )
     site.add_pod("tolerant", tolerations=[{"operator": "Exists", "effect": "NoSchedule"}])
     assert site.await_binding("tolerant") == tainted
-    assert "cpu.pods" in site.await_event("wrong-effect", "Queued")
+    assert site.await_event("wrong-effect", "Queued").startswith("Insufficient pods")
     site.remove("wrong-effect")
     eventually(lambda: len(site.states()) == 4)
 

@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from tests.integrations.kubernetes.manifests import PRIORITIES, QUEUED, SCENARIOS
+from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, QUEUED, SCENARIOS
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import eventually, node_body
@@ -36,11 +36,49 @@ class Run:
         self.seen, self.alive, self.nodes, self.bound = set(), set(), {}, {}
         self.create("api/v1/namespaces", {"metadata": {"name": "$"}})
         cleanup.callback(plane.delete, f"api/v1/namespaces/{self.name}/pods", gracePeriodSeconds=0)
-        for number, options in enumerate(map(dict, SCENARIOS[name].nodes)):
-            is_cordoned = options.pop("cordoned", False)
-            body = node_body(f"$-{number}", **options)
-            body["metadata"]["labels"]["run"], body["spec"]["unschedulable"] = "$", is_cordoned
-            self.create("api/v1/nodes", body)
+        self.node_count = 0
+        self.deleted_node = ""
+        self.scaled_for = None
+        self.is_completing = False
+        for options in SCENARIOS[name].nodes:
+            self.add_node(**options)
+
+    def add_node(self, cordoned=False, **options):
+        body = node_body(f"$-{self.node_count}", **options)
+        body["metadata"]["labels"]["run"] = "$"
+        body["spec"]["unschedulable"] = cordoned
+        self.create("api/v1/nodes", body)
+        self.node_count += 1
+
+    def delete_node(self):
+        self.deleted_node = f"{self.name}-0"
+        self.plane.delete(f"api/v1/nodes/{self.deleted_node}")
+
+    def drain_node(self):
+        node = f"{self.name}-0"
+        self.plane.patch(f"api/v1/nodes/{node}", {"spec": {"unschedulable": True}})
+        path = f"api/v1/namespaces/{self.name}/pods"
+        for pod in self.plane.get(path, fieldSelector=f"spec.nodeName={node}")["items"]:
+            metadata = {"name": pod["metadata"]["name"]}
+            eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
+            self.plane.create(f"{path}/{metadata['name']}/eviction", eviction)
+
+    def autoscale(self):
+        """From now on, add a node for each pod that kube-scheduler finds unschedulable."""
+        self.scaled_for = set()
+
+    def complete_jobs(self):
+        self.is_completing = True
+
+    def has_unfinished_job(self):
+        jobs = self.plane.get(f"apis/batch/v1/namespaces/{self.name}/jobs")["items"]
+        return not all("completionTime" in job["status"] for job in jobs)
+
+    def _scale_for(self, pod):
+        reasons = [condition.get("reason") for condition in pod["status"].get("conditions", ())]
+        if "Unschedulable" in reasons and pod["metadata"]["uid"] not in self.scaled_for:
+            self.scaled_for.add(pod["metadata"]["uid"])
+            self.add_node(**{FPGA: 1})
 
     def create(self, path, body):
         text, path = json.dumps(body).replace("$", self.name), path.replace("$", self.name)
@@ -59,28 +97,34 @@ class Run:
         self.alive, self.nodes, self.bound = set(), {}, {}
         for pod in sorted(pods, key=lambda each: each["spec"].get("nodeName", "")):
             self._observe(pod["metadata"], pod["spec"].get("nodeName"), pod["status"]["phase"])
+            if self.scaled_for is not None:
+                self._scale_for(pod)
         self.is_charged = self.bound == allocations
         if self.running != self.wanted or not self.is_charged:
             return False
         if not self.steps:
-            return True
+            return not (self.is_completing and self.has_unfinished_job())
         objects, self.wanted = self.steps.pop(0)
         for each in objects:
-            self.create(*each)
+            if isinstance(each, str):
+                getattr(self, each)()
+            else:
+                self.create(*each)
         return False
 
     def _observe(self, metadata, node, phase):
         self.seen.add(metadata["uid"])
-        if "deletionTimestamp" in metadata or phase == "Failed":
+        # Kubernetes collects the pods of a deleted node, but only after a minute.
+        if "deletionTimestamp" in metadata or phase == "Failed" or node == self.deleted_node:
             self.plane.remove_pod(self.name, metadata["name"])
             return
         self.alive.add(metadata["uid"])
+        status_path = f"api/v1/namespaces/{self.name}/pods/{metadata['name']}/status"
         if node and phase == "Pending":
-            self.plane.patch(
-                f"api/v1/namespaces/{self.name}/pods/{metadata['name']}/status",
-                {"status": RUNNING | {"startTime": next(START_TIMES)}},
-            )
-        elif node:
+            self.plane.patch(status_path, {"status": RUNNING | {"startTime": next(START_TIMES)}})
+        elif phase == "Running" and self.is_completing:
+            self.plane.patch(status_path, {"status": {"phase": "Succeeded"}})
+        elif phase == "Running":
             self.nodes.setdefault(metadata["labels"]["app"], []).append(int(node.split("-")[-1]))
             if named := metadata.get("annotations", {}).get("raftalloc.io/allocation-id"):
                 self.bound[int(named)] = (
@@ -102,7 +146,8 @@ def advance_all(plane, system, runs):
 @pytest.mark.timeout(600)
 def test_gated_pods_run_like_ungated_ones(plane, system):
     system.kill_controller()
-    system.start("--bind-timeout", "20s")  # Groups must bind in time on a busy machine.
+    # Groups must bind in time on a busy machine.
+    system.start("--bind-timeout", "20s", "--headroom", "cpu.example_com_fpga=4")
     with ExitStack() as cleanup:
         for value in PRIORITIES:
             plane.create(PRIORITY_CLASSES, {"metadata": {"name": f"value{value}"}, "value": value})
@@ -121,9 +166,11 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
         )
         with suppress(AssertionError):  # The comparison says more than a timeout.
             eventually(lambda: advance_all(plane, system, runs), 3 * WAIT_TIMEOUT_S, interval=0.5)
+        unfinished = [run.name for run in runs if run.is_completing and run.has_unfinished_job()]
 
     assert len(pairs) >= 25
     assert not {run.name: run.running for run in runs if run.steps or run.running != run.wanted}
+    assert not unfinished
     for name, (plain, gated) in pairs.items():
         assert gated.running == plain.running, name
         assert SCENARIOS[name].holds(gated.nodes), (name, gated.nodes, plain.nodes)

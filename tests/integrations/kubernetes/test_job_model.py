@@ -3,6 +3,12 @@
 import pytest
 
 from raftalloc.integrations.kubernetes.model import naming
+from raftalloc.integrations.kubernetes.model.admission import (
+    ContainerDefaults,
+    add_defaults,
+    measure_quota_usage,
+    project_resource_quota,
+)
 from raftalloc.integrations.kubernetes.model.jobs import project_job
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.workloads.gangs import form_gang
@@ -11,10 +17,10 @@ from tools.support.kubernetes.plane import container
 LABELLED = {"labels": {naming.QUEUE_LABEL: "true"}}
 
 
-def job(metadata=LABELLED, status=None, pod=None, **spec):
+def job(metadata=LABELLED, status=None, pod=None, group="train", **spec):
     names = {"namespace": "team", "name": "train", "uid": "0123456789"}
     template = {
-        "metadata": {"labels": {naming.GROUP_LABEL: "train"}},
+        "metadata": {"labels": {naming.GROUP_LABEL: group} if group else {}},
         "spec": {"schedulingGates": [{"name": naming.GATE}], "containers": [], **(pod or {})},
     }
     body = {
@@ -69,3 +75,51 @@ def test_members_with_different_tolerations_need_new_rules():
     pods = [job(parallelism=2, pod={"tolerations": [{"key": key}]}).pod for key in "ab"]
     assert form_gang(pods, []).pods == pods
     assert "raise-rules" in form_gang(pods, [], may_differ=False).obstacle
+
+
+@pytest.mark.parametrize(
+    ("min_size", "completions", "group", "minimum"),
+    [
+        (None, 40, "", 1),
+        (None, 4, "", 0),
+        (None, None, "", 0),
+        (None, 40, "named", 0),
+        ("2", 4, "", 2),
+        ("4", 40, "", 0),
+        ("9", 40, "", 0),
+    ],
+)
+def test_minimum_defaults_to_one_if_the_pods_run_in_waves(min_size, completions, group, minimum):
+    annotations = {naming.MIN_SIZE_ANNOTATION: min_size} if min_size else {}
+    metadata = LABELLED | {"annotations": annotations}
+    assert job(metadata, group=group, parallelism=4, completions=completions).minimum == minimum
+
+
+@pytest.mark.parametrize(("min_size", "group"), [("0", ""), ("-1", ""), ("", ""), ("2", "named")])
+def test_unusable_minimum_is_reported(min_size, group):
+    metadata = LABELLED | {"annotations": {naming.MIN_SIZE_ANNOTATION: min_size}}
+    assert naming.MIN_SIZE_ANNOTATION in job(metadata, group=group, parallelism=4).pod.problem
+
+
+def test_quota_usage_includes_defaults_and_overhead():
+    defaults = ContainerDefaults({"cpu": "1", "memory": "1k"}, {"memory": "2k"})
+    containers = [{"name": "a", "resources": {"limits": {"cpu": "3"}}}, {"name": "b"}]
+    runtime = {"overhead": {"cpu": "250m", "ephemeral-storage": "1"}}
+    spec = add_defaults({"containers": containers}, [defaults], runtime)
+    amounts = measure_quota_usage(spec).amounts
+    assert amounts["requests.cpu"] == 4_250
+    assert amounts["limits.cpu"] == 3_250
+    assert amounts["memory"] == 2_000_000
+    assert amounts["limits.memory"] == 4_000_000
+    assert amounts["limits.ephemeral-storage"] == 0
+
+
+@pytest.mark.parametrize(
+    ("priority_class", "counts"), [("high", True), ("low", False), ("", False)]
+)
+def test_scoped_resource_quota_counts_only_its_pods(priority_class, counts):
+    selector = {"scopeName": "PriorityClass", "operator": "In", "values": ["high"]}
+    spec = {"scopes": ["NotTerminating"], "scopeSelector": {"matchExpressions": [selector]}}
+    quota = project_resource_quota({"metadata": {"name": "q"}, "spec": spec})
+    pod = add_defaults({"containers": [], "priorityClassName": priority_class})
+    assert measure_quota_usage(pod).counts_against(quota) == counts

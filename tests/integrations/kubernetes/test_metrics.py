@@ -42,6 +42,7 @@ async def fill_queue(client):
     ):
         request = allocator_pb2.AllocateRequest(
             agent_id=agent,
+            workflow_id="test" if agent == "org_1" else "",
             count=count,
             priority=types_pb2.Priority.Value(f"PRIORITY_{priority}"),
             resources=resources,
@@ -54,6 +55,8 @@ def test_values_follow_the_selector():
     expected = {
         ("queue_depth", ""): "6",
         ("queue_depth", "quota=org"): "5",
+        ("queue_depth", "quota=org,exclude=pods"): "3",
+        ("pending_demand", "kind=cpu,exclude=pods"): "13",
         ("queue_depth", "quota=default"): "1",
         ("queue_depth", "quota in (team)"): "3",
         ("queue_depth", "priority in (critical, HIGH),quota==org"): "3",
@@ -78,7 +81,7 @@ def test_values_follow_the_selector():
 
     async def scenario(client):
         await fill_queue(client)
-        reader = MetricReader(client)
+        reader = MetricReader(client, "test")
 
         async def read(metric, selector):
             return format_value(await reader.read(parse_query(f"raftalloc_{metric}", selector)))
@@ -96,6 +99,7 @@ def test_values_follow_the_selector():
     [
         ("", "kind"),
         ("kind=cpus", "kind"),
+        ("kind=cpu,exclude=jobs", "exclude"),
         ("kind=cpu,kind=gpu", "kind"),
         ("kind in (cpu,gpu)", "kind"),
         ("kind=cpu,quota!=a", "quota"),
@@ -145,7 +149,9 @@ def test_only_the_front_proxy_can_name_a_caller_who_must_be_authorized(
         await fill_queue(client)
         certificate = HttpsCertificate(tmp_path / "server.pem", tmp_path / "server-key.pem")
         async with aclosing(Api(kubeconfig)) as api, asyncio.timeout(120):
-            server = metrics_server.MetricsServer(api, client, certificate, "127.0.0.1", port)
+            server = metrics_server.MetricsServer(
+                api, client, certificate, "127.0.0.1", port, cluster="test"
+            )
             task = asyncio.create_task(server.run())
             try:
                 await check(client, server)

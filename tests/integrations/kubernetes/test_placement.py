@@ -37,7 +37,9 @@ def test_an_unschedulable_pod_keeps_its_quota_and_frees_its_node(site):
     site.add_pod("other", 7)
     assert site.await_binding("other") == node
     site.add_pod("excess")
-    assert f"{site.namespace}: not enough cpu" in site.await_event("excess", "Queued")
+    assert f"exceeded quota: {site.namespace}, requested: cpu=" in site.await_event(
+        "excess", "Queued"
+    )
 
     added = site.add_node()
     site.await_agreement(3)
@@ -162,7 +164,9 @@ def test_edits_and_resizes_do_not_escape_the_quota(site):
     site.await_event("single", "AnnotationRestored")
     eventually(lambda: allocation(site, "single").resources["cpu"] == 6000)
     site.add_pod("next")
-    assert f"{site.namespace}: not enough cpu" in site.await_event("next", "Queued")
+    assert f"exceeded quota: {site.namespace}, requested: cpu=" in site.await_event(
+        "next", "Queued"
+    )
     assert site.states() == [("group", LIVE), ("next", WAITING), ("single", LIVE)]
 
 
@@ -180,7 +184,7 @@ def test_pods_within_quota_and_headroom_become_unschedulable(site):
     site.add_node()
     cli(site.system, f"quota set {site.namespace} cpu=20 gpu=0")
     burst = {"select": {"pool": "burst"}}
-    site.add_pod("a-member", group="group", size=1, **burst)
+    site.add_pod("a-member", 6, group="group", size=1, **burst)
     site.add_pod("a-over-quota", gpu=1, **burst)
     site.add_pod("b", containers=[container(cpu=2, **{"example.com/new": 1})], **burst)
     for name in "cd":
@@ -193,7 +197,7 @@ def test_pods_within_quota_and_headroom_become_unschedulable(site):
     eventually(lambda: sum(bool(site.events(name, "FailedScheduling")) for name in "bcd") == 2)
     assert [each.node_id for each in site.allocations()] == [UNPLACED] * 2
     assert sum(map(site.is_gated, site.pods())) == 3
-    site.add_node({"pool": "burst"}, **{"example.com/new": 1})
+    site.add_node({"pool": "burst"}, cpu=16, **{"example.com/new": 1})
     site.await_agreement(4)
     site.system.kill_controller()
     site.system.start()

@@ -5,6 +5,7 @@ from contextlib import suppress
 import pytest
 
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
+from tests.integrations.kubernetes.jobs import finish, has_condition, job_path, queue_job
 from tests.integrations.kubernetes.site import Site, cli
 from tests.marks import skip_or_fail
 from tools.support import releases
@@ -13,22 +14,54 @@ from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-VERSION = "0.2.0"
-
 
 def is_pinned(site, name):
     return REQUIRED in site.pods()[name]["spec"]["affinity"]["nodeAffinity"]
+
+
+def use_release(version, directory, monkeypatch):
+    """Make child processes run a release's code, until `monkeypatch` is undone."""
+    if not releases.has_commit(releases.RELEASES[version]):
+        skip_or_fail("the release is not in this clone's history")
+    released = releases.extract(version, directory)
+    monkeypatch.setenv("PYTHONPATH", str(released))
+    monkeypatch.chdir(released)
+
+
+@pytest.mark.timeout(600)
+def test_jobs_of_the_released_controller_finish_under_the_new_one(
+    plane, namespace, tmp_path, monkeypatch, request
+):
+    use_release("0.3.0", tmp_path / "release", monkeypatch)
+    with deployment(tmp_path / "cluster") as system:
+        system.start_controller(plane.kubeconfig)
+        monkeypatch.undo()
+        site = Site(plane, system, namespace)
+        node = site.add_node(cpu=2)
+        request.addfinalizer(lambda: plane.delete(f"api/v1/nodes/{node}"))
+        request.addfinalizer(lambda: plane.delete(job_path(site), propagationPolicy="Background"))
+        queue_job(site, "running", 2, completions=3)
+        site.await_agreement(2)
+        queue_job(site, "waiting", 2)
+        site.await_event("waiting", "Queued")
+
+        system.kill_controller()
+        controller = system.start_controller(plane.kubeconfig)
+        for running in (1, 2):
+            finish(site)
+            site.await_agreement(running)
+        finish(site)
+        eventually(lambda: has_condition(site, "waiting", "Complete"))
+        assert has_condition(site, "running", "Complete")
+        assert len(site.pods()) == 5
+        assert "Traceback" not in controller.log.read_text()
 
 
 @pytest.mark.timeout(600)
 def test_the_controller_takes_over_from_the_released_one(
     plane, namespace, tmp_path, monkeypatch, request
 ):
-    if not releases.has_commit(releases.RELEASES[VERSION]):
-        skip_or_fail("the release is not in this clone's history")
-    released = releases.extract(VERSION, tmp_path / "release")
-    monkeypatch.setenv("PYTHONPATH", str(released))
-    monkeypatch.chdir(released)
+    use_release("0.2.0", tmp_path / "release", monkeypatch)
     with deployment(tmp_path / "cluster") as system:
         system.start_controller(plane.kubeconfig)
         monkeypatch.undo()

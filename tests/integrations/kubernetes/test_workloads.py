@@ -10,6 +10,15 @@ from raftalloc.integrations.kubernetes.apiserver.api import PODS, Api
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.jobs import Jobs
 from tests.doc_examples import code_blocks
+from tests.integrations.kubernetes.jobs import (
+    await_resource_quota,
+    finish,
+    has_condition,
+    job_path,
+    queue_job,
+    set_quota_owner,
+    terminating,
+)
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import container, eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -19,20 +28,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 GUIDE = Path(__file__).parents[3] / "docs/guides/kubernetes.md"
 URGENT = {"priorityClassName": "test-critical"}
 PORT = [container(cpu=1) | {"ports": [{"containerPort": 80, "hostPort": 80}]}]
-
-
-def job_path(site, name=""):
-    return f"apis/batch/v1/namespaces/{site.namespace}/jobs/{name}".rstrip("/")
-
-
-def queue_job(site, name, count, *, pod=None, **spec):
-    """Create a Job whose only mention of raftalloc is the label."""
-    template = site.template(**{"schedulingGates": [], "restartPolicy": "Never"} | (pod or {}))
-    spec = {"suspend": True, "parallelism": count, "completions": count, "backoffLimit": 0} | spec
-    metadata = {"name": name, "labels": {"raftalloc.io/queue": "true"}}
-    site.plane.create(
-        job_path(site), {"metadata": metadata, "spec": {"template": template, **spec}}
-    )
 
 
 def group_job(site, name, count, cpu=1, **spec):
@@ -47,28 +42,6 @@ def group_replicas(site, name, count, **pod):
     site.plane.create(f"apis/apps/v1/namespaces/{site.namespace}/replicasets", body)
 
 
-def has_condition(site, name, condition):
-    conditions = site.plane.get(job_path(site, name))["status"].get("conditions", ())
-    return any((each["type"], each["status"]) == (condition, "True") for each in conditions)
-
-
-def terminating(site):
-    return {name for name, pod in site.pods().items() if "deletionTimestamp" in pod["metadata"]}
-
-
-def finish(site):
-    for name in site.placed():
-        site.set_phase(name, "Succeeded")
-
-
-def set_quota_owner(site, owner):
-    site.plane.patch(site.path, {"metadata": {"labels": {"raftalloc.io/quota-owner": owner}}})
-
-
-def await_resource_quota(site, name):
-    eventually(lambda: (site.plane.get(f"{site.path}/resourcequotas/{name}") or {}).get("status"))
-
-
 def test_the_second_job_of_the_guide_waits_for_the_first(site):
     def create_job():
         arguments = ["-n", site.namespace, "create", "-f", "-", "-o", "jsonpath={.metadata.name}"]
@@ -79,7 +52,8 @@ def test_the_second_job_of_the_guide_waits_for_the_first(site):
     first = create_job()
     eventually(lambda: len(site.placed()) == 2)
     second = create_job()
-    assert f"{site.namespace}: not enough cpu" in site.await_event(second, "Queued")
+    cause = f"exceeded quota: {site.namespace}, requested: cpu=2, used: cpu=2, limited: cpu=2"
+    assert site.await_event(second, "Queued").startswith(cause)
     assert [name for name in site.pods() if not name.startswith(first)] == []
 
     finish(site)
@@ -108,7 +82,7 @@ def test_preemption_suspends_a_job_without_failing_it(site, add_job):
     site.await_agreement(3)
     first = set(site.placed())
     queue_job(site, "urgent", 1, pod=URGENT)
-    site.await_event("train", "Preempted")
+    assert site.await_event("train", "Preempted") == "Preempted for Job urgent"
     eventually(lambda: terminating(site) == first)
     assert has_condition(site, "urgent", "Suspended")
     site.remove(*first)
@@ -159,7 +133,7 @@ def test_a_job_that_is_created_unsuspended_is_adopted_or_queued(site):
     site.await_agreement(2)
     assert len(site.pods()) == 2
     queue_job(site, "second", 2, suspend=False)
-    assert "not enough cpu" in site.await_event("second", "Queued")
+    assert "exceeded quota" in site.await_event("second", "Queued")
     eventually(lambda: has_condition(site, "second", "Suspended"))
     eventually(lambda: site.remove(*terminating(site)) or len(site.pods()) == 2)
     for running in (1, 2):

@@ -17,7 +17,7 @@ rules:
     resources: [nodes]
     verbs: [get, list, watch]
   - apiGroups: [""]
-    resources: [namespaces, resourcequotas, services]
+    resources: [limitranges, namespaces, resourcequotas, services]
     verbs: [list, watch]
   # Its UID identifies this Kubernetes cluster.
   - apiGroups: [""]
@@ -44,6 +44,9 @@ rules:
     verbs: [patch]
   - apiGroups: [scheduling.k8s.io]
     resources: [priorityclasses]
+    verbs: [list, watch]
+  - apiGroups: [node.k8s.io]
+    resources: [runtimeclasses]
     verbs: [list, watch]
   # Only the ResourceQuota that publishes a raftalloc quota can be changed.
   - apiGroups: [""]

@@ -1,5 +1,5 @@
-{{- /* The value `setup`, with the roles of the chart's own clients. The UI acts with its users' tokens. */ -}}
-{{- define "raftalloc.setup" -}}
+{{- /* The roles of the chart's own clients. The UI acts with its users' tokens. */ -}}
+{{- define "raftalloc.ownRoles" -}}
 {{- $roles := dict -}}
 {{- $bindings := dict -}}
 {{- if .Values.controller.enabled -}}
@@ -10,7 +10,11 @@
   {{- $_ := set $roles "backup" (list "view" "backup") -}}
   {{- $_ := set $bindings "backup" (list "backup") -}}
 {{- end -}}
-{{- $own := dict "roles" (dict "custom" $roles) "bindings" $bindings -}}
+{{- dict "roles" (dict "custom" $roles) "bindings" $bindings | toJson -}}
+{{- end -}}
+{{- /* The value `setup`, which may refer to those roles. */ -}}
+{{- define "raftalloc.setup" -}}
+{{- $own := include "raftalloc.ownRoles" . | fromJson -}}
 {{- mergeOverwrite (deepCopy (.Values.setup | default dict)) $own | toJson -}}
 {{- end -}}
 {{- define "raftalloc.rolesJob" -}}
@@ -27,8 +31,13 @@ template:
         command:
           - sh
           - -ec
-          - printf %s "$SETUP" | raftalloc apply --all -f - --timeout 10m
+          # A reservation in the set-up needs nodes, which the controller registers once it has its role.
+          - |
+            printf %s "$ROLES" | raftalloc apply --all -f - --timeout 10m
+            printf %s "$SETUP" | raftalloc apply --all -f - --timeout 10m
         env:
+          - name: ROLES
+            value: {{ include "raftalloc.ownRoles" . | quote }}
           - name: SETUP
             value: {{ include "raftalloc.setup" . | quote }}
           {{- include "raftalloc.clientEnv" . | nindent 10 }}

@@ -67,6 +67,7 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
     except RaftallocError as error:
         # The new configuration may be the repair, so an outage alone must not refuse it.
         warn(f"cannot read the membership, so every current replica counts as a member: {error}")
+        warn("without a quorum, a rolling restart cannot finish; restart all replicas together")
         _require_members(config, (each.replica_id for each in current.replicas))
         return False
     _require_members(config, (each.replica_id for each in members))

@@ -94,7 +94,7 @@ def kubernetes(
                 components.append(Probes(scheduling, address.host, address.port))
             if certificate:
                 listen = metrics.metrics_host, metrics.metrics_port
-                components.append(MetricsServer(api, client, certificate, *listen))
+                components.append(MetricsServer(api, client, certificate, *listen, cluster=cluster))
             await run_until_signal(run_components(components))
 
     connection.call(run)

@@ -68,6 +68,7 @@ class Resource:
 NODES: Final = Resource("api/v1", "nodes")
 PODS: Final = Resource("api/v1", "pods")
 JOBS: Final = Resource("apis/batch/v1", "jobs")
+RESOURCE_QUOTAS: Final = Resource("api/v1", "resourcequotas")
 EVENTS: Final = Resource("api/v1", "events")
 
 

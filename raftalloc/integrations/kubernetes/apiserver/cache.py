@@ -12,7 +12,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import backoff_seconds
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object, Resource
 
@@ -83,6 +83,18 @@ class Cache(Generic[T]):
                 log("watch interrupted", resource=self._resource.plural, error=str(error))
             await asyncio.sleep(backoff_seconds(failures))
 
+    async def run_if_permitted(self, consequence: str) -> None:
+        """Like `run`, but stay empty, with a warning, if an older ClusterRole does not allow the list."""
+        try:
+            await self._list()
+        except ApiError as error:
+            self._version = ""
+            self.synced.set()  # Pod scheduling must not wait for it.
+            if error.status == HTTPStatus.FORBIDDEN:
+                _log.warning(f"{consequence}; allow list and watch on {self._resource.plural}")
+                return
+        await self.run()
+
     async def _list(self) -> None:
         listed: dict[str, T | None] = {}
         async for page in self._api.list(self._resource.path(), self._selectors):
@@ -115,6 +127,27 @@ class Cache(Generic[T]):
         if new != old:
             for listener in self._listeners:
                 listener(key, old, new)
+
+
+class NamespaceIndex(Generic[T]):
+    """The values of a cache by namespace."""
+
+    def __init__(self, cache: Cache[T]) -> None:
+        self.cache = cache
+        self._by_namespace: dict[str, dict[str, T]] = {}
+        cache.subscribe(self._on_change)
+
+    def _on_change(self, key: str, _old: T | None, new: T | None) -> None:
+        namespace = key.partition("/")[0]
+        if new is not None:
+            self._by_namespace.setdefault(namespace, {})[key] = new
+            return
+        del self._by_namespace[namespace][key]
+        if not self._by_namespace[namespace]:
+            del self._by_namespace[namespace]
+
+    def of(self, namespace: str) -> Collection[T]:
+        return self._by_namespace.get(namespace, {}).values()
 
 
 def object_key(body: Object) -> str:

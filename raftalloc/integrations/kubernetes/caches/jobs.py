@@ -4,8 +4,8 @@ A suspended Job has no pods, so its request is built from *expected pods*: copie
 one for each pod that it would create if it were resumed. `Job.pod` is that template, with the Job's
 name and UID. A *group* is the agent ID under which the pods of one or more Jobs are requested together.
 
-A template lacks what admission plugins and webhooks add to a pod. So once a Job has had a real gated
-pod, that *sample* corrects its expected pods, until the template changes.
+An expected pod has the defaults of LimitRanges and RuntimeClasses, but lacks what webhooks add. So once
+a Job has had a real gated pod, that *sample* corrects its expected pods, until the template changes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.integrations.kubernetes.apiserver.api import JOBS, ApiError, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
-from raftalloc.integrations.kubernetes.model.jobs import count_wanted, project_job
+from raftalloc.integrations.kubernetes.caches.admission import Admission
+from raftalloc.integrations.kubernetes.model.jobs import count_wanted, project_job, project_template
 from raftalloc.integrations.kubernetes.model.pods import with_priority
 from raftalloc.telemetry.logs import get_logger
 
@@ -77,6 +78,8 @@ class Jobs:
 
     def __init__(self, api: Api, cluster: str, pods: Cache[Pod]) -> None:
         self._api = api
+        self._cluster = cluster
+        self.admission = Admission(api)
         self.cache = Cache(api, JOBS, partial(project_job, cluster=cluster))
         self._classes = Cache(api, PRIORITY_CLASSES, _project_class)
         self.synced = asyncio.Event()
@@ -98,6 +101,8 @@ class Jobs:
     async def run(self) -> None:
         await self._await_permissions()
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.admission.run())
+            await self.admission.synced()
             for cache in (self._classes, self.cache):
                 tasks.create_task(cache.run())
                 await cache.synced.wait()
@@ -188,10 +193,21 @@ class Jobs:
         """Yield the pod of each Job, and the number that it runs at once."""
         return ((self._predict(job), job.wanted) for job in self._by_uid.values())
 
+    def is_underestimated(self, job: Job) -> bool:
+        """Return whether a Job's real pods have turned out to need more than was predicted."""
+        predicted = self._project(job).resources
+        actual = self._predict(job).resources
+        return any(amount > predicted.get(kind, 0) for kind, amount in actual.items())
+
+    def _project(self, job: Job) -> Pod:
+        return project_template(self.admission.apply(job.template), self._cluster)
+
     def _predict(self, job: Job) -> Pod:
-        """Return a Job's expected pod: its template, corrected by its sample."""
+        """Return a Job's expected pod: its template with all defaults, corrected by its sample."""
         priority_class = self._priority_class(job)
-        pod = with_priority(job.pod, priority_class.value, may_preempt=priority_class.may_preempt)
+        pod = with_priority(
+            self._project(job), priority_class.value, may_preempt=priority_class.may_preempt
+        )
         if sample := self._samples.get(job.pod.uid):
             return replace(
                 pod,

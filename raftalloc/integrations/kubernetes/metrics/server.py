@@ -65,13 +65,20 @@ class MetricsServer:
     """A controller component that serves the API over TLS."""
 
     def __init__(
-        self, api: Api, client: Client, certificate: HttpsCertificate, host: str, port: int
+        self,
+        api: Api,
+        client: Client,
+        certificate: HttpsCertificate,
+        host: str,
+        port: int,
+        *,
+        cluster: str,
     ) -> None:
         self._api = api
         self._certificate = certificate
         self._host = host
         self._port = port
-        self._reader = metric_values.MetricReader(client)
+        self._reader = metric_values.MetricReader(client, cluster)
         self._proxy: front_proxy.FrontProxy | None = None
 
     async def run(self) -> None:

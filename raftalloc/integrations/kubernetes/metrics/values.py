@@ -24,12 +24,14 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
+    Backlog = Sequence[queue_pb2.GetQueueResponse.Backlog]
+
 QUEUE_DEPTH: Final = "raftalloc_queue_depth"
 PENDING_DEMAND: Final = "raftalloc_pending_demand"
 UTILIZATION: Final = "raftalloc_utilization"
 LABELS: Final[Mapping[str, tuple[str, ...]]] = {
-    QUEUE_DEPTH: ("quota", "priority"),
-    PENDING_DEMAND: ("kind", "quota", "priority"),
+    QUEUE_DEPTH: ("quota", "priority", "exclude"),
+    PENDING_DEMAND: ("kind", "quota", "priority", "exclude"),
     UTILIZATION: ("kind", "quota"),
 }
 BACKLOG_SECONDS: Final = 1.0
@@ -52,18 +54,27 @@ class UnknownSeries(RaftallocError):
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A metric and its labels. An empty quota means the whole cluster."""
+    """A metric and its labels. An empty quota means the whole cluster.
+
+    `exclude` is "pods" to leave out this Kubernetes cluster's own pods and Jobs, or else empty.
+    """
 
     metric: str
     kind: str = ""
     quota: str = ""
     priorities: tuple[str, ...] = _PRIORITIES
+    exclude: str = ""
 
     @property
     def labels(self) -> dict[str, str]:
         """The labels that have one value."""
         priority = self.priorities[0] if len(self.priorities) == 1 else ""
-        labels = {"kind": self.kind, "quota": self.quota, "priority": priority}
+        labels = {
+            "kind": self.kind,
+            "quota": self.quota,
+            "priority": priority,
+            "exclude": self.exclude,
+        }
         return {label: value for label, value in labels.items() if value}
 
 
@@ -94,9 +105,11 @@ def parse_query(metric: str, selector: str) -> Query:
         raise InvalidRequest("kind", problem, "select one such as cpu, gpu or api_quota.openai")
     if not priorities:
         raise InvalidRequest("priority", "excludes every priority", "remove a requirement")
-    return Query(
-        metric, value_by_label.get("kind", ""), value_by_label.get("quota", ""), priorities
-    )
+    exclude = value_by_label.get("exclude", "")
+    if exclude not in ("", "pods"):
+        raise InvalidRequest("exclude", f"{exclude!r:.80} is unknown", "use exclude=pods")
+    kind = value_by_label.get("kind", "")
+    return Query(metric, kind, value_by_label.get("quota", ""), priorities, exclude)
 
 
 def _split_requirements(selector: str) -> list[tuple[str, bool, list[str]]]:
@@ -131,20 +144,21 @@ def format_value(value: Fraction) -> str:
 
 
 class MetricReader:
-    """Answers queries from the cluster."""
+    """Answers queries from raftalloc. `cluster` names the Kubernetes cluster."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, cluster: str) -> None:
+        self._cluster = cluster
         self._client = client
         self._lock = asyncio.Lock()
-        self._backlog: Sequence[queue_pb2.GetQueueResponse.Backlog] = ()
-        self._backlog_expires = 0.0
+        self._backlogs: dict[str, tuple[float, Backlog]] = {}
+        """The expiry and the totals, by excluded workflow."""
 
     async def read(self, query: Query) -> Fraction:
         """Return the current value. Raises `UnknownSeries`, or the client's errors."""
         subtree = await self._fetch_subtree(query.quota) if query.quota else {}
         if query.metric == UTILIZATION:
             return await self._read_utilization(query.kind, subtree.get(query.quota))
-        backlog = await self._fetch_backlog()
+        backlog = await self._fetch_backlog(self._cluster if query.exclude else "")
         priorities = [
             types_pb2.Priority.Value(f"PRIORITY_{name.upper()}") for name in query.priorities
         ]
@@ -199,12 +213,15 @@ class MetricReader:
             raise UnknownSeries(f"no quota {name}; create it with `raftalloc quota set`") from None
         return {quota.agent_type: quota for quota in response.quotas}
 
-    async def _fetch_backlog(self) -> Sequence[queue_pb2.GetQueueResponse.Backlog]:
+    async def _fetch_backlog(self, excluded_workflow: str) -> Backlog:
         """Return the totals of the pending requests by quota and priority, cached briefly."""
         clock = asyncio.get_running_loop().time
         async with self._lock:
-            if clock() >= self._backlog_expires:
-                request = queue_pb2.GetQueueRequest(with_backlog=True)
-                self._backlog = (await self._client.queue.get_queue(request)).backlog
-                self._backlog_expires = clock() + BACKLOG_SECONDS
-            return self._backlog
+            expires, backlog = self._backlogs.get(excluded_workflow, (0.0, ()))
+            if clock() >= expires:
+                request = queue_pb2.GetQueueRequest(
+                    with_backlog=True, excluded_workflow_id=excluded_workflow
+                )
+                backlog = (await self._client.queue.get_queue(request)).backlog
+                self._backlogs[excluded_workflow] = (clock() + BACKLOG_SECONDS, backlog)
+            return backlog

@@ -2,6 +2,9 @@
 
 The controller treats a Job's pods as a *group*: pods that are granted together. It can request their
 resources before they exist, from the pod template, and keep the Job suspended until the grant.
+
+A Job's *minimum* is the fewest pods with which it may run. If that is below its parallelism, the Job
+is *elastic*: it starts with the pods that fit, and outlives the loss of some. Otherwise it is *rigid*.
 """
 
 from __future__ import annotations
@@ -12,7 +15,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.kubernetes.model import naming
-from raftalloc.integrations.kubernetes.model.pods import GROUP_SIZE_MAX, Pod, project_pod
+from raftalloc.integrations.kubernetes.model.admission import CONTAINER_LISTS, add_defaults
+from raftalloc.integrations.kubernetes.model.pods import (
+    GROUP_SIZE_MAX,
+    Pod,
+    parse_whole_number,
+    project_pod,
+)
+from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,6 +30,8 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Object
 
 _ENDING: Final = ("Complete", "Failed", "FailureTarget", "SuccessCriteriaMet")
+_CONTAINER_FIELDS: Final = ("name", "resources", "restartPolicy", "ports")
+_METADATA_FIELDS: Final = ("namespace", "name", "uid", "creationTimestamp", "resourceVersion")
 _FIRST_RETRY_SECONDS: Final = 10
 _RETRY_MAX_SECONDS: Final = 600
 
@@ -40,6 +52,7 @@ class Job:
 
     Attributes:
         pod: Its pod template as a gated member of its group. `priority_class` is not applied yet.
+        template: The object that `pod` was projected from, without any defaults.
         queue: The value of its queue label, or "".
         membership: The label and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
@@ -47,6 +60,7 @@ class Job:
         may_wait_gated: Whether it has neither the queue label nor a deadline, so its pods can wait
             behind their scheduling gate without the Job being suspended.
         wanted: The number of pods that it should run now.
+        minimum: The fewest pods with which it may run, if it is elastic. Otherwise 0.
         finished: The successes and permanently failed indexes, which need no further pod.
         retry_seconds: The Job controller's longest delay before it replaces a failed pod.
         awaits_termination: Whether a terminating pod is replaced only once it has ended.
@@ -55,6 +69,7 @@ class Job:
     """
 
     pod: ExpectedPod
+    template: Object
     version: str
     priority_class: str
     queue: str
@@ -63,6 +78,7 @@ class Job:
     has_own_group: bool
     may_wait_gated: bool
     wanted: int
+    minimum: int
     finished: int
     completions: int | None
     retry_seconds: int
@@ -111,16 +127,24 @@ def project_job(body: Object, cluster: str) -> Job | None:
     has_queue_label = naming.QUEUE_LABEL in metadata.get("labels", {})
     # The Job controller doubles its delay with each failure after the first.
     doublings = min(max(status.get("failed", 0) - 1, 0), 10)
+    has_own_group = (group or own_group) == own_group
+    template = _build_template(body, membership)
+    pod = project_template({**template, "spec": add_defaults(template["spec"])}, cluster)
+    minimum, problem = _find_minimum(body, has_own_group=has_own_group)
+    if pod_spec.get("nodeName"):
+        problem = "nodeName bypasses scheduling; use a nodeSelector"
     return Job(
-        pod=_project_template(body, membership, cluster),
+        pod=replace(pod, problem=problem or pod.problem),
+        template=template,
         version=metadata["resourceVersion"],
         priority_class=pod_spec.get("priorityClassName", ""),
         queue=metadata.get("labels", {}).get(naming.QUEUE_LABEL, ""),
         membership=membership,
         is_prepared=is_prepared,
-        has_own_group=(group or own_group) == own_group,
+        has_own_group=has_own_group,
         may_wait_gated=not (has_queue_label or "activeDeadlineSeconds" in spec),
         wanted=wanted,
+        minimum=minimum,
         finished=finished,
         completions=completions,
         retry_seconds=min(_FIRST_RETRY_SECONDS << doublings, _RETRY_MAX_SECONDS),
@@ -130,6 +154,23 @@ def project_job(body: Object, cluster: str) -> Job | None:
         has_start_time="startTime" in status,
         queued_after=_parse_time(metadata.get("annotations", {}).get(naming.QUEUED_ANNOTATION, "")),
     )
+
+
+def _find_minimum(body: Object, *, has_own_group: bool) -> tuple[int, str]:
+    """Return `Job.minimum`, and the error in its annotation or ""."""
+    key = naming.MIN_SIZE_ANNOTATION
+    spec = body["spec"]
+    parallelism = spec.get("parallelism", 1)
+    text = body["metadata"].get("annotations", {}).get(key)
+    if text is None:
+        # Pods that cannot all run at once cannot depend on each other.
+        runs_in_waves = (spec.get("completions") or 0) > parallelism
+        minimum = 1 if runs_in_waves and has_own_group else parallelism
+    elif not has_own_group:
+        return 0, f"{key}: does not apply to a Job in a named group; remove it or the group label"
+    elif not (minimum := parse_whole_number(text)):
+        return 0, f"{key}: {quote(text)} is not a valid size; use a number of pods, from 1"
+    return (minimum if minimum < parallelism else 0), ""
 
 
 def true_conditions(status: Object) -> set[str]:
@@ -169,30 +210,27 @@ def _parse_time(text: str) -> float:
     return 0.0
 
 
-def _project_template(body: Object, membership: Object, cluster: str) -> ExpectedPod:
-    """Build the gated group member that the Job's template would create."""
+def _build_template(body: Object, membership: Object) -> Object:
+    """Build the gated group member that the Job's template would create, without unused fields."""
     template = body["spec"]["template"]
-    metadata = body["metadata"]
     template_metadata = template.get("metadata", {})
     # Keep the Job's name and UID, but use the template's labels and annotations, plus the group's.
     metadata = {
-        **metadata,
+        **{key: body["metadata"][key] for key in _METADATA_FIELDS},
         **{key: template_metadata.get(key, {}) | added for key, added in membership.items()},
-        "ownerReferences": [{"kind": "Job", "uid": metadata["uid"], "controller": True}],
+        "ownerReferences": [{"kind": "Job", "uid": body["metadata"]["uid"], "controller": True}],
     }
-    spec = {**template["spec"], "schedulingGates": [{"name": naming.GATE}]}
-    for key in ("containers", "initContainers"):
-        spec[key] = [_default_requests(container) for container in spec.get(key, ())]
-    node = spec.pop("nodeName", "")
-    pod = project_pod({"metadata": metadata, "spec": spec}, cluster)
+    spec = {**template["spec"], "schedulingGates": [{"name": naming.GATE}], "nodeName": ""}
+    for key in CONTAINER_LISTS:
+        spec[key] = [
+            {name: container[name] for name in _CONTAINER_FIELDS if name in container}
+            for container in spec.get(key, ())
+        ]
+    return {"metadata": metadata, "spec": spec}
+
+
+def project_template(template: Object, cluster: str) -> ExpectedPod:
+    """Project `Job.template`, once it has the defaults that a pod would get."""
+    pod = project_pod(template, cluster)
     assert pod is not None, "a gated pod is always kept"
-    if node:
-        pod = replace(pod, problem="nodeName bypasses scheduling; use a nodeSelector")
     return ExpectedPod(**{field.name: getattr(pod, field.name) for field in fields(pod)})
-
-
-def _default_requests(container: Object) -> Object:
-    """Default the requests to the limits. The API server does that for pods, but not templates."""
-    resources = container.get("resources", {})
-    requests = resources.get("limits", {}) | resources.get("requests", {})
-    return {**container, "resources": {"requests": requests}}

@@ -187,7 +187,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     if not gates:
         recorded = membership.read_term(uid, spec) or _remembered_membership(uid, known)
         allocation_text = (recorded or annotations).get(naming.ALLOCATION_ANNOTATION, "")
-        allocation_id = _whole_number(allocation_text)
+        allocation_id = parse_whole_number(allocation_text)
     is_managed = bool(is_gated or allocation_id)
     phase = status.get("phase")
     group = (recorded or labels).get(naming.GROUP_LABEL, "") if is_managed else ""
@@ -202,7 +202,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     try:
         if is_managed:
             resources |= parse_annotations(annotations)
-            group_size = _whole_number(annotations.get(naming.GROUP_SIZE_ANNOTATION, ""))
+            group_size = parse_whole_number(annotations.get(naming.GROUP_SIZE_ANNOTATION, ""))
         if is_gated:
             group_size = _parse_group_size(group, annotations)
     except InvalidRequest as error:
@@ -311,6 +311,8 @@ def parse_annotations(annotations: Mapping[str, str]) -> dict[str, int]:
         name = key.removeprefix(naming.DOMAIN)
         if name == key or key in _OTHER_ANNOTATIONS:
             continue
+        if key == naming.MIN_SIZE_ANNOTATION:
+            raise InvalidRequest(key, "is set on a pod", "move it to the Job's own annotations")
         # The prefix keeps a misspelled annotation from passing as a custom kind.
         custom = name.removeprefix(_CUSTOM_PREFIX)
         kind = custom if custom != name and is_custom_kind(custom) else find_kind(name)
@@ -333,7 +335,7 @@ def _parse_group_size(group: str, annotations: Mapping[str, str]) -> int:
                 key, "is set without a group", f"add the label {naming.GROUP_LABEL}"
             )
         return 0
-    size = _whole_number(annotations.get(key, ""))
+    size = parse_whole_number(annotations.get(key, ""))
     if not 1 <= size <= GROUP_SIZE_MAX:
         problem = (
             f"{quote(annotations[key])} is not a valid size"
@@ -344,7 +346,7 @@ def _parse_group_size(group: str, annotations: Mapping[str, str]) -> int:
     return size
 
 
-def _whole_number(text: str) -> int:
+def parse_whole_number(text: str) -> int:
     return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
 
 

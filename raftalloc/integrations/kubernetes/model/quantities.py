@@ -69,6 +69,18 @@ def parse_resource_list(resources: Mapping[str, str] | None) -> Counter[str]:
     return Counter({name: _parse_thousandths(text) for name, text in (resources or {}).items()})
 
 
+def format_resource(name: str, thousandths: int) -> str:
+    """Format an amount as a Kubernetes quantity. `name` may have a ResourceQuota's prefix."""
+    whole, remainder = divmod(thousandths, 1000)
+    if remainder:
+        return f"{thousandths}m"
+    is_bytes = name.endswith(("memory", "storage")) or "hugepages-" in name
+    for suffix, size in (("Gi", GIB), ("Mi", MIB)):
+        if is_bytes and whole and not whole % size:
+            return f"{whole // size}{suffix}"
+    return str(whole)
+
+
 @lru_cache(256)
 def resource_kind(name: str) -> str | None:
     """Return the kind of a Kubernetes resource, or None if containers cannot request it."""

@@ -35,14 +35,23 @@ class Demand:
             and each allocation is resized to its own pod afterwards.
         key: An idempotency key, or "". Without one, duplicates are prevented by making the request
             *exclusive*: rejected if its agent already has an allocation or a pending request.
+        minimum: The fewest pods that may start, or 0 for all. Only a single role can have one.
+        keeps_turn: Whether the pods were just granted at too small a size, and so go before their peers.
     """
 
     roles: Sequence[Sequence[Pod]]
     key: str = ""
+    minimum: int = 0
+    keeps_turn: bool = False
 
     @property
     def pods(self) -> list[Pod]:
         return [pod for role in self.roles for pod in role]
+
+    @property
+    def essential_pods(self) -> list[Pod]:
+        """The pods without which none can start."""
+        return self.pods[: self.minimum or None]
 
     @property
     def resources(self) -> dict[str, int]:
@@ -53,9 +62,9 @@ class Demand:
         """Return whether this is a pending request that still asks for the right amounts.
 
         Only the member count and the first role's amounts are compared. `waiting_count` is the
-        members that have not started.
+        members that have not started. A request that was handed over has only the essential ones.
         """
-        is_same_size = pending.waiting_count == sum(map(len, self.roles))
+        is_same_size = pending.waiting_count in (len(self.pods), len(self.essential_pods))
         return is_same_size and dict(pending.resources) == self.resources
 
     def to_request(
@@ -88,22 +97,23 @@ class Demand:
                 await_release=True,
                 non_preempting=not all(spec.may_preempt for spec in specs),
                 roles=others,
+                gang_min=self.minimum,
             ),
         )
 
 
-def build_demand(pods: Sequence[Pod], *, has_roles: bool = False) -> Demand:
+def build_demand(pods: Sequence[Pod], *, has_roles: bool = False, minimum: int = 0) -> Demand:
     """Put all pods in one role or, with `has_roles`, give each `shape` its own.
 
     `has_roles` says that the cluster's rules allow gangs of unequal members. If shapes make too many
     roles, split only by `node_needs`, so that pods of different sizes share a role.
     """
     if not has_roles:
-        return Demand([pods])
+        return Demand([pods], minimum=minimum)
     roles = _split(pods, shape)
     if len(roles) > ROLES_MAX + 1:  # The first role does not count against the limit.
         roles = _split(pods, node_needs)
-    return Demand(roles)
+    return Demand(roles, minimum=minimum if len(roles) == 1 else 0)
 
 
 class NodeNeeds(NamedTuple):

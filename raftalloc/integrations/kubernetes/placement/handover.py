@@ -79,6 +79,11 @@ class Approval:
     def apply(self, request: AllocateRequest) -> AllocateRequest:
         """Turn an ordinary request into an unplaced one, in place, and return it."""
         request.terms.unplaced = True
+        if minimum := request.terms.gang_min:
+            # The approval covers only an elastic Job's essential pods. The others follow singly.
+            request.count = minimum
+            request.gang = minimum > 1
+            request.terms.gang_min = 0
         # The ordinary request of a constrained pod never preempts. This one may, but only for quota.
         request.terms.non_preempting = not requirements(self.pods[0]).may_preempt
         for kind in self.unknown_kinds:
@@ -136,6 +141,10 @@ class Handover:
         """Note that an agent no longer has pods that wait."""
         self._blocked.pop(agent, None)
         self._unapproved_since.pop(agent, None)
+
+    def approval_of(self, pod: Pod) -> Approval | None:
+        """Return the approval of a pod's own request, or else that of its group."""
+        return self.approvals.get(pod.agent) or self.approvals.get(pod.group)
 
     def may_be_in_progress(self, agent: str, spare: Sequence[Allocation]) -> bool:
         """Return whether another instance may be about to use these unplaced allocations.
@@ -245,18 +254,24 @@ class Handover:
         if has_victims and self._preempts and (is_hidden or is_constrained):
             return Approval(pods, "kube-scheduler may preempt for the pod", nodes)
         fits_nowhere = not options or (has_victims and not self._preempts)
-        if fits_nowhere and self._has_headroom(first):
+        if fits_nowhere and self._has_headroom(pods):
             barred = []
             if not self._preempts:
                 # kube-scheduler ignores raftalloc's setting, so keep the pod off the nodes with victims.
-                all_options = Prediction(view, ()).options(first, view.nodes.items.values())
-                barred = [option.node for option in all_options if option.victims]
+                barred = self._find_nodes_with_victims(pods)
             return Approval(pods, "an autoscaler may add a node for the pod", barred=barred)
         # `_has_quota` accepts this last approval only if the request really has to preempt.
         may_preempt_for_quota = self._reclaims or (self._preempts and options)
         if is_constrained and may_preempt_for_quota:
             return Approval(pods, "kube-scheduler chooses the node", nodes, must_preempt=True)
         return None
+
+    def _find_nodes_with_victims(self, pods: Sequence[Pod]) -> list[str]:
+        prediction = Prediction(self._view, ())
+        nodes = self._view.nodes.items.values()
+        pod_by_shape = {shape(pod): pod for pod in pods}
+        options = (each for pod in pod_by_shape.values() for each in prediction.options(pod, nodes))
+        return sorted({option.node for option in options if option.victims})
 
     async def _has_quota(self, agent: str, approval: Approval) -> bool:
         """Return whether the unplaced request would start now, or after preempting for quota."""
@@ -273,27 +288,26 @@ class Handover:
             return can_omit and await self._has_quota(agent, approval)
         if explanation.verdict == ExplainResponse.VERDICT_FITS_NOW:
             return not approval.must_preempt
-        # A PREEMPTION blocker has the rule "possible" if victims would let the request start. Do not
-        # preempt for a pod that needs a kind that no node has yet.
-        rules = [blocker.rule for blocker in explanation.blockers if blocker.code == "PREEMPTION"]
-        return "possible" in rules and not approval.unknown_kinds
+        # Do not preempt for a pod that needs a kind that no node has yet.
+        return can_preempt(explanation) and not approval.unknown_kinds
 
-    def _has_headroom(self, pod: Pod) -> bool:
-        """Return whether the headroom covers a pod and every other admitted pod that lacks a node."""
-        kinds = self._headroom.keys() & pod.resources.keys()
-        # Only single pods wait for an autoscaler, and only for kinds that the operator gave headroom.
-        if pod.group or not kinds:
+    def _has_headroom(self, pods: Sequence[Pod]) -> bool:
+        """Return whether the headroom covers the pods and every other admitted pod that lacks a node."""
+        requested = sum((Counter(pod.resources) for pod in pods), Counter[str]())
+        # Pods wait for an autoscaler only for kinds that the operator gave headroom.
+        kinds = self._headroom.keys() & requested.keys()
+        if not kinds:
             return False
-        # Keyed by agent, since one pod can appear in all three sources.
-        demands: dict[str, Mapping[str, int]] = {}
+        # A pod can appear in all three sources. Its approval wins, and then the pod itself.
+        by_allocation: dict[int, Mapping[str, int]] = {}
         for allocation in self._view.allocations.on(UNPLACED):
-            demands[allocation.agent_id] = dict(allocation.resources)
+            if allocation.agent_id not in self.approvals:
+                by_allocation[allocation.id] = dict(allocation.resources)
         for unbound in self._view.occupancy.unbound():
-            if unbound.unschedulable and unbound.is_managed:
-                demands[unbound.agent] = unbound.resources
-        for approved, _node in self._approved():
-            demands[approved.agent] = approved.resources
-        total = sum(map(Counter, demands.values()), Counter(pod.resources))
+            if unbound.unschedulable and unbound.is_managed and not self.approval_of(unbound):
+                by_allocation[unbound.allocation_id] = unbound.resources
+        waiting = [*by_allocation.values(), *(pod.resources for pod, _node in self._approved())]
+        total = sum(map(Counter, waiting), requested)
         return all(total[kind] <= self._headroom[kind] for kind in kinds)
 
     def _approved(self) -> Iterator[tuple[Pod, str]]:
@@ -315,6 +329,12 @@ class Handover:
                 by_uid[pod.uid] = pod, node
         approved = [(pod, node) for pod, node in self._approved() if pod.uid not in by_uid]
         return [*by_uid.values(), *approved]
+
+
+def can_preempt(explanation: ExplainResponse) -> bool:
+    """Return whether victims would let an explained request start."""
+    rules = [blocker.rule for blocker in explanation.blockers if blocker.code == "PREEMPTION"]
+    return "possible" in rules
 
 
 def _review_order(blocked: tuple[str, Sequence[Pod]]) -> tuple[int, str, str]:

@@ -20,7 +20,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.stubs.quotas import prepare_update
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
-from raftalloc.integrations.kubernetes.apiserver.api import Resource
+from raftalloc.integrations.kubernetes.apiserver.api import RESOURCE_QUOTAS, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.quotas import mapping as quota_mapping
 from raftalloc.integrations.kubernetes.quotas.margins import Margins, measure_margins
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.caches.view import View
 
 NAMESPACES: Final = Resource("api/v1", "namespaces")
-RESOURCE_QUOTAS: Final = Resource("api/v1", "resourcequotas")
 OWNER: Final = "raftalloc.io/quota-owner"
 KUBERNETES: Final = "kubernetes"
 RAFTALLOC: Final = "raftalloc"

@@ -3,7 +3,7 @@
 Invariant: a group with no running member starts as a gang, with all its pods ungated together or none.
 Once a member runs, a replacement takes a *spare* allocation of the group (one that no pod owns), or
 else makes its own request as a *single*. If the group stays below its size for too long, it is
-requeued as a whole.
+requeued as a whole. For an elastic Job, read its minimum for the group's size.
 
 A Job's missing pods are requested as *expected* pods, copies of its template (`Job.pod`) that have the
 Job's UID. So a suspended Job waits like a group of gated pods. Once it is resumed, its real pods take
@@ -16,15 +16,18 @@ those allocations. For a Job with a parallelism of 2:
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.model.admission import measure_quota_usage
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
+from raftalloc.integrations.kubernetes.workloads.quota_room import Need, QuotaRoom
 from raftalloc.integrations.kubernetes.writes import job_actions
 
 if TYPE_CHECKING:
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.placement.demand import Demand
     from raftalloc.integrations.kubernetes.scheduling.requester import Requester
     from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 
@@ -43,6 +47,8 @@ SUSPEND_AFTER_SECONDS: Final = 2.0
 """A Job whose pods have the gate is suspended only after this wait, since caches lag."""
 INCOMPLETE_SECONDS: Final = 10.0
 """A waiting Job that creates none of its missing pods for this long may be short of ResourceQuota."""
+QUOTA_LAG_SECONDS: Final = 5.0
+"""A granted Job waits this long for room in a ResourceQuota, whose usage lags behind the pods."""
 _RECHECK_SECONDS: Final = 0.5
 
 
@@ -56,6 +62,8 @@ class _Group:
         waiting: The real and expected pods that lack only an allocation.
         previous_since: `since` of the previous reconciliation.
         since: The start time of each timed condition that still holds. See `_has_persisted`.
+        claim: The pods that its resumed Jobs have yet to create.
+        unmet_need: The pods for which it awaits room in a ResourceQuota, without a request.
     """
 
     agent: str
@@ -66,6 +74,8 @@ class _Group:
     waiting: list[Pod]
     previous_since: dict[Hashable, float]
     since: dict[Hashable, float] = field(default_factory=dict)
+    claim: Need | None = None
+    unmet_need: Need | None = None
 
 
 class GroupScheduler:
@@ -84,6 +94,7 @@ class GroupScheduler:
         """For each group, the UIDs of the members that make their own request."""
         self._since: dict[str, dict[Hashable, float]] = {}
         """For each group, `_Group.since` of its last reconciliation."""
+        self._room = QuotaRoom(self._jobs.admission.quotas, self._queue.add)
         self._jobs.subscribe(self._queue.add)
 
     def may_request_alone(self, pod: Pod) -> bool | None:
@@ -107,6 +118,7 @@ class GroupScheduler:
             self._set_singles(group, [])
             await self._start(group)
         self._since[agent] = group.since
+        self._room.update(agent, claim=group.claim, wait=group.unmet_need)
         if not (pods or jobs):
             del self._since[agent]
             del self._singles[agent]
@@ -177,28 +189,50 @@ class GroupScheduler:
             requester.report(agent, group.waiting, reason, gang.obstacle, warning=gang.is_invalid)
         if delay := self._requeuer.delay(agent):
             self._queue.add_after(agent, delay)
-        if delay or not gang.pods:
+        demand = build_demand(gang.pods, has_roles=may_differ, minimum=gang.minimum)
+        if delay or not gang.pods or self._still_lacks_room(group, demand):
             requester.waits.stop(agent)
             await self._release_others(group, [])
             await self._suspend(group)
             return
-        demand = build_demand(gang.pods, has_roles=may_differ)
         pairs = match(demand.pods, group.spare, requester.fits)
-        if len(pairs) == len(demand.pods):
-            await self._admit(group, pairs)
+        if len(pairs) >= len(demand.essential_pods):
+            await self._admit(group, pairs, len(demand.essential_pods))
             return
-        # The gang is not fully granted. Keep one matching request and release everything else. A new
-        # request is submitted only once nothing is spare.
+        # The gang is not granted. Keep one matching request and release everything else. A new request
+        # is submitted only once nothing is spare, unless it must be first in line for what is released.
         matching = filter(demand.is_served_by, group.spare)
         pending = sorted(matching, key=lambda request: request.id)[:1]  # The oldest keeps its rank.
+        has_grant = any(allocation.state == Allocation.STATE_LIVE for allocation in group.spare)
+        keeps_turn = has_grant and any(map(self._jobs.is_underestimated, group.jobs))
         if pending:
-            requester.waits.watch(agent, demand.pods)
-        elif not group.spare:
-            await requester.submit(agent, replace(demand, key=_request_key(group)))
-        elif any(allocation.state == Allocation.STATE_LIVE for allocation in group.spare):
+            requester.waits.watch(agent, demand.essential_pods)
+        elif keeps_turn or not group.spare:
+            key = _request_key(group)
+            await requester.submit(agent, replace(demand, key=key, keeps_turn=keeps_turn))
+        elif has_grant:
             requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
         await self._release_others(group, pending)
         await self._suspend(group, is_queued=bool(pending))
+
+    def _still_lacks_room(self, group: _Group, demand: Demand) -> bool:
+        """Return whether a group that gave up a grant for lack of ResourceQuota would have to again."""
+        if not self._room.is_waiting(group.agent):
+            return False
+        need = self._measure(group, demand.essential_pods)
+        if self._room.find_shortage(group.agent, need):
+            group.unmet_need = need
+        return group.unmet_need is not None
+
+    def _measure(self, group: _Group, pods: Sequence[Pod]) -> Need:
+        """Return the ResourceQuota usage of those among `pods` that do not exist yet."""
+        counts = Counter(pod.uid for pod in pods)  # Only expected pods have a Job's UID.
+        admit = self._jobs.admission.apply
+        usage = [
+            (measure_quota_usage(admit(job.template)["spec"]), counts[job.pod.uid])
+            for job in group.jobs
+        ]
+        return Need(pods[0].namespace, usage)
 
     async def _suspend(self, group: _Group, *, is_queued: bool = False) -> None:
         """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota.
@@ -223,20 +257,39 @@ class GroupScheduler:
                 message = "The Job is suspended until its resources are granted"
                 await self._requeuer.suspend(job, "Waiting", message, warning=False)
 
-    async def _admit(self, group: _Group, pairs: Pairs) -> None:
-        """Ungate a granted gang once all of its pods exist, resuming their Jobs until then."""
+    async def _admit(self, group: _Group, pairs: Pairs, needed: int) -> None:
+        """Ungate a granted gang once `needed` of its pods exist, resuming their Jobs until then."""
         await self._release_others(group, [allocation for _, allocation in pairs])
+        existing = [pair for pair in pairs if not isinstance(pair[0], ExpectedPod)]
         missing = [pod for pod, _ in pairs if isinstance(pod, ExpectedPod)]
-        if not missing:
-            if all(self._can_join(pod) for pod, _ in pairs):
-                await self._requester.ungate_all(group.agent, pairs)
+        if len(existing) >= needed:
+            if all(self._can_join(pod) for pod, _ in existing):
+                await self._requester.ungate_all(group.agent, existing)
         elif self._has_persisted(group, ("missing", len(missing)), self._timeout(group)):
             problem = f"{len(missing)} pods were not created within {self._timeout(group):g}s"
             await self._requeuer.requeue(group.agent, f"{problem}; see the Job's other events")
             self._queue.add_after(group.agent, _RECHECK_SECONDS)
-        else:
+        elif await self._claim_room(group, missing[: needed - len(existing)]):
             await self._resume(group, {pod.owner for pod in missing})
             await self._adopt(group, pairs)
+
+    async def _claim_room(self, group: _Group, missing: Sequence[Pod]) -> bool:
+        """Claim ResourceQuota for the missing pods. A suspended Job that lacks it gives up its grant."""
+        need = self._measure(group, missing)
+        is_suspended = any(map(self._is_suspended, missing))
+        shortage = self._room.find_shortage(group.agent, need) if is_suspended else ""
+        if not shortage:
+            group.claim = need
+            # Other groups must see the claim before this one's next await.
+            self._room.update(group.agent, claim=need, wait=None)
+            return True
+        if self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
+            group.unmet_need = need
+            self._requester.report(group.agent, missing, "WaitingForResourceQuota", shortage)
+            await self._release_others(group, [])
+        else:
+            self._queue.add_after(group.agent, _RECHECK_SECONDS)
+        return False
 
     def _can_join(self, pod: Pod) -> bool:
         """Return whether a pod exists, and any request of its own has been withdrawn.

@@ -21,13 +21,14 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
 from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements
-from raftalloc.integrations.kubernetes.placement.handover import Handover
+from raftalloc.integrations.kubernetes.placement.handover import Handover, can_preempt
 from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
     for_each,
     monotonic,
 )
+from raftalloc.integrations.kubernetes.scheduling.causes import find_unmatched_selector
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.writes import pod_actions
 
@@ -109,11 +110,13 @@ class Requester:
             self.queue.add_after(agent, delay)
             return []
         await self._warn_of_uncharged(demand.pods)
-        await self.handover.consider_early(agent, demand.pods)
+        await self.handover.consider_early(agent, demand.essential_pods)
         avoided_nodes = self._supervisor.avoided_nodes(demand.pods)
         request = build_request(self._view, agent, demand, avoided_nodes)
         if approval := self.handover.approvals.get(agent):
             approval.apply(request)
+        if demand.keeps_turn:
+            await self._keep_turn(request)
         if demand.key:  # A repeated key replays its outcome, so each attempt needs its own.
             request.idempotency.key = f"{demand.key}/{backoff.failures}"
         await self._await_batch()
@@ -129,6 +132,9 @@ class Requester:
         if response.HasField("rejected"):
             rejection = response.rejected
             message = f"{rejection.message}; {rejection.remedy}"
+            if rejection.code == rejections.UNSATISFIABLE:
+                nodes = self._view.nodes.items.values()
+                message = find_unmatched_selector(demand.pods, nodes) or message
             self._on_rejected(agent, demand, message, rejection.code)
             return []
         self.actions["requested"] += 1
@@ -158,6 +164,16 @@ class Requester:
         except (InvalidRequest, Forbidden):
             return False
 
+    async def _keep_turn(self, request: allocator_pb2.AllocateRequest) -> None:
+        """Rank a request just above its peers, unless it can start by preempting."""
+        if self._view.pins_pods:  # Subpriorities need rules version 3.
+            return
+        explain = allocator_pb2.ExplainRequest(request=request, without_estimate=True)
+        if not can_preempt(await self._allocator.explain(explain)):
+            request.terms.subpriority += 1
+            # The higher rank must not make victims of its peers.
+            request.terms.non_preempting = True
+
     async def _await_batch(self) -> None:
         """During a backlog, wait until the current batch of requests is sent."""
         if self._batch_ready is None or self._batch_ready.is_set():
@@ -171,7 +187,7 @@ class Requester:
     def _on_rejected(self, agent: str, demand: Demand, message: str, code: str) -> None:
         """Retry later, and let `handover` review the pods. `code` identifies repeats of the event."""
         self.actions["rejected"] += 1
-        self.handover.watch(agent, demand.pods)
+        self.handover.watch(agent, demand.essential_pods)
         failures = self.back_off(agent)
         if failures > 1:  # At first, a node's update may still be on its way.
             for pod in demand.pods:
@@ -214,7 +230,7 @@ class Requester:
         """Return whether a gated pod can be ungated with this allocation."""
         if allocation.state != Allocation.STATE_LIVE:
             return False
-        approval = self.handover.approvals.get(pod.agent)
+        approval = self.handover.approval_of(pod)
         # An approved request leaves out the kinds that no node has yet.
         omitted_kinds = approval.unknown_kinds if approval else ()
         kinds = pod.resources.keys() - omitted_kinds
@@ -223,7 +239,7 @@ class Requester:
         node = self._view.nodes.items.get(allocation.node_id)  # None if the cache is behind.
         if node is not None and not node.accepts(requirements(pod)):
             return False
-        # A single pod needs an approval to go without a node. A group's is under the group's agent.
+        # A single pod needs an approval to go without a node. A group's may have expired.
         if allocation.node_id == UNPLACED and not (approval or pod.group):
             return False
         # The node may look free only because kube-scheduler preempted there for another pod.

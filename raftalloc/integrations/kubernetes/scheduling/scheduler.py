@@ -71,7 +71,9 @@ class PodScheduler:
         self._queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self._queue.add)
         requeuer = Requeuer(view, self._members, recorder, self.actions, bind_timeout)
-        self._supervisor = Supervisor(view, recorder, self.actions, bind_timeout, requeuer)
+        self._supervisor = Supervisor(
+            view, recorder, self.actions, bind_timeout, requeuer, headroom_kinds=headroom.keys()
+        )
         self._requester = Requester(
             view,
             self._members,

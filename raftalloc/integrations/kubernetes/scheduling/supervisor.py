@@ -7,7 +7,7 @@ differ, the allocation follows the pod, and the pod is evicted only if that is i
     The pod was resized in place           resize the allocation
     The pod is not bound in time           free the node, and keep the quota
     The allocation is preempted, must
-    migrate or has ended                   evict the pod, or suspend its Job
+    migrate or has ended                   evict the pod, or suspend a Job that needs it
 
 An allocation that frees its node moves to the placeholder `UNPLACED`. Before rules version 3 none can
 move, and pods are *pinned* to the granted node. A pinned pod that is not bound in time is discarded.
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.events import NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
@@ -35,11 +36,12 @@ from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.bindings import rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS, monotonic
+from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
@@ -54,6 +56,8 @@ AVOID_SECONDS: Final = 300.0
 """How long the pinned pods of an owner avoid a node on which one of them could not be bound."""
 SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
+BOOT_SECONDS: Final = 900.0
+"""The bind timeout of a pod that waits for a new machine: the Cluster Autoscaler's own default limit."""
 _AVOIDED_MAX: Final = 64
 _NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
 """The rejections of a move that lead to an eviction if they persist. Any other is only retried."""
@@ -74,12 +78,15 @@ class Supervisor:
         actions: Counter[str],
         bind_timeout: float,
         requeuer: Requeuer,
+        *,
+        headroom_kinds: Collection[str],
     ) -> None:
         self._view = view
         self._recorder = recorder
         self._actions = actions
         self._bind_timeout = bind_timeout
         self._requeuer = requeuer
+        self._headroom_kinds = headroom_kinds
         self._unbound_since: dict[str, float] = {}
         """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
@@ -164,9 +171,8 @@ class Supervisor:
             # Freeing its node may be all that the preemptor needs.
             await rebind(self._view, allocation, UNPLACED)
         elif await self.victims.should_evict(allocation) and not pod.is_deleting:
-            preemptor = allocation.preemptor_id
-            why = f"for request {preemptor}" if preemptor > 0 else "to enforce a quota or budget"
-            await self._evict(pod, "Preempted", f"Allocation {allocation.id} is preempted {why}")
+            why = describe_preemptor(self._view, pod, allocation)
+            await self._evict(pod, "Preempted", f"Preempted {why}")
         return EVICTION_RETRY_SECONDS
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
@@ -205,7 +211,8 @@ class Supervisor:
             self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
         elif allocation.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
             message = f"Allocation {allocation.id} ended: {allocation.end_reason}"
-            return await self._evict(pod, "Evicted", message)
+            is_lost = allocation.end_reason in (NODE_REMOVED, NODE_LOST)
+            return await self._evict(pod, "Evicted", message, is_lost=is_lost)
         return None
 
     async def evict_duplicate(self, pod: Pod) -> float | None:
@@ -213,10 +220,12 @@ class Supervisor:
         message = f"Allocation {pod.allocation_id} belongs to another pod of the group"
         return None if pod.is_deleting else await self._evict(pod, "Evicted", message)
 
-    async def _evict(self, pod: Pod, reason: str, message: str) -> float | None:
+    async def _evict(
+        self, pod: Pod, reason: str, message: str, *, is_lost: bool = False
+    ) -> float | None:
         """Evict a pod or suspend its Job. If a disruption budget objects, report that and retry."""
         try:
-            if await self._requeuer.suspend_owner(pod, reason, message):
+            if await self._requeuer.suspend_owner(pod, reason, message, is_lost=is_lost):
                 return EVICTION_RETRY_SECONDS
             is_evicted = await pod_actions.evict(self._view.api, pod)
         except ApiError as error:
@@ -276,6 +285,9 @@ class Supervisor:
         now = monotonic()
         # `unschedulable` is kube-scheduler's objection, or "" if it has raised none.
         timeout = self._bind_timeout * (1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR)
+        has_headroom = any(kind in pod.resources for kind in self._headroom_kinds)
+        if has_headroom and allocation.node_id == UNPLACED:
+            timeout = max(timeout, BOOT_SECONDS)
         deadline = self._unbound_since.setdefault(pod.uid, now) + timeout
         if now < deadline:
             return deadline - now

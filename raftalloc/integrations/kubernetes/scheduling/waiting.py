@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.allocator_pb2 import ExplainRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
+from raftalloc.integrations.kubernetes.scheduling.causes import describe_wait
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
 FIRST_SECONDS: Final = 1.0
 """A shorter wait gets no event."""
 INTERVAL_MAX_SECONDS: Final = 600.0
-_BLOCKERS_MAX: Final = 4
 
 
 class WaitReporter:
@@ -66,16 +66,20 @@ class WaitReporter:
         # During the call, the request may have left the queue (position 0), or `stop` may have run.
         if not explanation.position or agent not in self._waiting:
             return
-        blockers = explanation.blockers[:_BLOCKERS_MAX]
-        causes = "; ".join(blocker.message for blocker in blockers) or "earlier requests go first"
+        pods = self._waiting[agent]
+        causes = await describe_wait(self._view, pods[0], explanation)
+        if agent not in self._waiting:
+            return
         message = (
-            f"Request {request_id} is at position {explanation.position} in the queue: {causes}"
+            f"{causes}. Request {request_id} is at position {explanation.position} in the queue"
         )
         # The recorder treats events with equal topics as repeats. This one omits the position and
         # the amounts, so that only a new cause gives a new event.
-        cause_keys = [(blocker.code, blocker.kind, blocker.rule) for blocker in blockers]
+        cause_keys = [
+            (blocker.code, blocker.kind, blocker.rule) for blocker in explanation.blockers
+        ]
         topic = repr([request_id, *cause_keys])
-        for pod in self._waiting[agent]:
+        for pod in pods:
             self._recorder.record(pod.reference, "Queued", message, topic=topic)
         # The first interval is thus four times `FIRST_SECONDS`.
         previous = self._intervals.get(agent, 2 * FIRST_SECONDS)

@@ -24,11 +24,13 @@ class Gang(NamedTuple):
     """The pods to start together. If there are none, `obstacle` says why, unless no pod waits.
 
     `is_invalid` marks an obstacle that the user must correct, and that waiting will not remove.
+    `minimum` is the fewest pods with which an elastic Job may start, or 0 if all are needed.
     """
 
     pods: Sequence[Pod] = ()
     obstacle: str = ""
     is_invalid: bool = False
+    minimum: int = 0
 
 
 def count_needed(active: Sequence[Pod], members: Collection[Pod], jobs: Sequence[Job]) -> int:
@@ -41,9 +43,9 @@ def count_needed(active: Sequence[Pod], members: Collection[Pod], jobs: Sequence
     forever. They must have the same owner, because a later Job may reuse the group's name.
     """
     size = min(pod.group_size for pod in active)
-    # If the group is exactly one Job, that Job knows how many pods it still runs at once.
+    # If the group is exactly one Job, that Job knows how many pods it still needs at once.
     if len(jobs) == 1 and jobs[0].has_own_group:
-        return min(size, count_wanted(jobs[0], members))
+        return min(size, count_wanted(jobs[0], members), jobs[0].minimum or size)
     finished = Counter(pod.owner for pod in members if pod.has_succeeded)
     # A Job's status also counts the pods that are already deleted. `|` takes the larger count.
     finished |= Counter({job.pod.uid: job.finished for job in jobs})
@@ -75,7 +77,9 @@ def form_gang(
     if len(waiting) < needed:
         return Gang(obstacle=f"Waiting until {needed} pods of the group are ready to be scheduled")
     # Pods beyond the group's size are left to start once the gang runs.
-    return Gang(waiting[: waiting[0].group_size])
+    pods = waiting[: waiting[0].group_size]
+    is_elastic = len(jobs) == 1 and jobs[0].minimum and 0 < needed < len(pods)
+    return Gang(pods, minimum=needed if is_elastic else 0)
 
 
 def _differ_in_nodes(pods: Sequence[Pod]) -> bool:

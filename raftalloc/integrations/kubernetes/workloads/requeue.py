@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed
 from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 from raftalloc.system import SystemClock
@@ -81,16 +82,35 @@ class Requeuer:
         finally:
             self._in_progress.remove(job.pod.uid)
 
-    async def suspend_owner(self, pod: Pod, reason: str, message: str) -> bool:
-        """Suspend a pod's Job in place of an eviction. Return False if it has no managed Job."""
+    async def suspend_owner(self, pod: Pod, reason: str, message: str, *, is_lost: bool) -> bool:
+        """Suspend a pod's Job if it cannot go on without the pod. Otherwise prepare the pod's eviction.
+
+        A pod that `is_lost` with its node can be replaced, even in a rigid Job. Either way, the pod
+        does not count as a failure of the Job.
+
+        Returns:
+            Whether nothing is left to do. If not, the caller evicts the pod.
+        """
         job = self._view.jobs.owner_of(pod)
         if job is None:
             return False
         # Suspension ignores disruption budgets, so ask with a dry run first. That raises if a
         # budget objects, and returns False if the pod is already gone.
-        if not job.is_suspended and await pod_actions.evict(self._view.api, pod, dry_run=True):
-            await self.suspend(job, reason, message)
+        if job.is_suspended or not await pod_actions.evict(self._view.api, pod, dry_run=True):
+            return True
+        if is_lost or self._survives_without(job, pod):
+            return not await pod_actions.untrack(self._view.api, pod)
+        await self.suspend(job, reason, message)
         return True
+
+    def _survives_without(self, job: Job, pod: Pod) -> bool:
+        """Return whether an elastic Job keeps its minimum of pods that are not being stopped."""
+        survivors = 0
+        for member in self._members.active(pod.group):
+            allocation = self._view.allocations.get(member.allocation_id)
+            is_live = allocation is not None and allocation.state == Allocation.STATE_LIVE
+            survivors += is_live and member.uid != pod.uid and not member.is_deleting
+        return 0 < job.minimum <= survivors
 
     async def requeue_unbound(self, pod: Pod, message: str) -> bool:
         """Requeue the group of a pod that was not bound in time, unless it can run without the pod."""

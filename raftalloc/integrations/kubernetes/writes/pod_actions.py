@@ -57,6 +57,13 @@ async def evict(api: Api, pod: Pod, *, dry_run: bool = False) -> bool:
     )
 
 
+async def untrack(api: Api, pod: Pod) -> bool:
+    """Keep a pod's end from counting as a failure of its Job, as Kubernetes does on a suspension."""
+    removal = {"$deleteFromPrimitiveList/finalizers": ["batch.kubernetes.io/job-tracking"]}
+    patch = {"metadata": {"uid": pod.uid, **removal}}
+    return await unless_changed(api.patch(PODS.path(pod.namespace, pod.name), patch))
+
+
 async def discard(api: Api, pod: Pod, message: str) -> bool:
     """End a pod that is pinned but unbound. Return False if it changed, as it does when bound.
 
