@@ -3,6 +3,7 @@
 import ast
 import dataclasses
 import inspect
+import json
 import re
 import shlex
 import subprocess
@@ -16,7 +17,7 @@ import raftalloc
 from raftalloc.cli.registry import load_all
 from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, quantities
-from scripts.reference import DOCS, ROOT
+from scripts.reference import DOCS, ROOT, site
 from scripts.reference.files import generate
 from scripts.reference.pages import walk_commands
 from tests.doc_examples import code_blocks, read
@@ -137,6 +138,17 @@ def test_links_resolve(path):
 
 def test_index_links_to_every_page():
     assert set(PAGES) - {README, INDEX} - {target for target, _ in local_links(INDEX)} == set()
+
+
+@pytest.mark.slow
+def test_site_builds_with_every_page_in_its_search_index(tmp_path):
+    site.build(tmp_path / "site")
+    items = json.loads(read(tmp_path / "site/search.json"))["items"]
+    indexed = {item["location"].partition("#")[0] for item in items}
+    pages = [
+        path.relative_to(ROOT).with_suffix("") for path in PAGES if path not in (README, INDEX)
+    ]
+    assert [page for page in pages if f"{page}/" not in indexed] == []
 
 
 def test_every_script_is_documented():
