@@ -170,7 +170,7 @@ def _find_rates(
         return None
     # A reseller's tiers are not those of the model's maker.
     variants = model.price_variants if any(model is each for each in provider.models) else None
-    has_variant = any(tier in each.when.items() for each in variants or ())
+    has_variant = tier is not None and any(tier in each.when.items() for each in variants or ())
     context = dict([tier]) if tier and has_variant else None
     prices = model.get_prices(datetime.fromtimestamp(minute * 60, UTC), context)
     return _Rates(prices, has_tier=has_variant or not tier)

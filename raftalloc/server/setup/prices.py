@@ -91,10 +91,10 @@ def _entries(prices: analytics_pb2.PriceList) -> Entries[Item]:
     for each in prices.token_rates:
         amount = Decimal(each.micros_per_million) / 10**6
         name = ".".join(f'"{key}"' if "." in key else key for key in _path(each))
-        value = _to_number(amount)
+        price = _to_number(amount)
         if each.source:
-            value = each.source if each.dimension == LIST else f"{value}{FROM}{each.source}"
-        entries[name] = Entry({"value": value}, each)
+            price = each.source if each.dimension == LIST else f"{price}{FROM}{each.source}"
+        entries[name] = Entry({"value": price}, each)
     return entries
 
 
