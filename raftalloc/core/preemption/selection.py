@@ -27,6 +27,11 @@ the victims of each agent type.
 For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations,
 and the other a single MEDIUM one. The two LOW ones are preempted, because the grade counts before
 the number of victims. If all three were LOW, the single one would be.
+
+All nodes are ranked by an estimate of their victims. Up to 16 that work are then compared by lowest maximum
+priority, fewest victims, lowest priority sum, latest start and registration order. The result is minimal, in
+that no victim can be left out, but not always the smallest possible set. For a large gang with spread or
+affinity rules, it is minimal for the chosen placement.
 """
 
 from __future__ import annotations

@@ -2,6 +2,19 @@
 
 Shedding depends on the number of waiting commands and not on their delay, so a slow disk or a
 stalled process alone never fails a call. A call is admitted or shed as a whole.
+
+The leader fills each log entry from the highest rank down. Every fourth entry takes the oldest calls instead,
+so admitted work cannot starve. Up to 256 CRITICAL and essential commands can join an entry that is otherwise
+full. For a second after a small CRITICAL call, entries are full at 4,000 commands, which trades some
+throughput for the latency of the next. Lower `queue_commands` to shorten the wait of LOW and MEDIUM calls.
+While an entry of over 256 commands is being gathered or in flight, a small CRITICAL call outside an
+`AllocateStream` is proposed at once in an *express entry*. At most two of those are in flight.
+
+A batch is admitted or shed whole, at the rank of its highest row, and is shed before its rows are parsed. One
+that combines new work with renewals or releases is shed as CRITICAL. If any row is below CRITICAL, the batch
+waits with HIGH calls at best. Send each rank in its own batch to get exact treatment. A batch of over 256
+releases is essential, but waits with HIGH calls, and does not count against small CRITICAL and essential
+calls. Batches that wait to be parsed count only against other batches.
 """
 
 from __future__ import annotations

@@ -3,6 +3,26 @@
 Each trial ends allocations after run times drawn from their agent type's history, and repeats the
 latest arrivals from a random point, since later requests can overtake. An end is written to the
 fork as a lease expiry. The scheduler does not plan on those, so it knows no more than the real one.
+
+The likely range runs from the 10th to the 90th percentile of 19 simulations, or of 9 on a large cluster. It
+needs no declared durations. Where work has them, it learns how they relate to the real run times. An agent
+type with fewer than three finished runs is assumed to run for its full duration. Runs come from the last 30
+days of allocation history, at most about 100,000 from the last 1,500 minutes in which any ended. The range
+reads "or later" if its end is beyond the wait time or the simulation. Past states have no range. The
+simulations omit some uncertainty, so the range holds about three real starts in four.
+
+Ranges take seconds on a large cluster. After using more than one CPU second on them, a replica starts no more
+for ten times as long, and answers with the saved ranges whose median is still ahead. Listings and single
+requests each have such a cooldown.
+
+A range that cannot be simulated in time is extrapolated instead, which is the usual case on a busy cluster.
+It follows from the number of similar requests ahead (the same agent type and size) and the last 5 to 50
+intervals between their starts, and ends by any planned start. There is no such range:
+
+- for a gang or a draw;
+- while similar requests wait with different pools, GPU models or constraints;
+- if the request's wait, or the current interval, is twice the longest in the sample;
+- if the sample is older than the period that it covers.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ The hold goes where room is expected soonest. `keep_waiting` supposes that the w
 within a horizon has ended, and takes the shortest horizon at which the owner fits. Work without an
 end is expected to run as long again as it has so far, which steers holds away from services: a job
 that started 10 minutes ago counts at the 15-minute horizon, and a day-old service at none.
+
+A hold waits for work that ends within four hours, or that has no duration and started in the last four; a
+tentative reservation waits for such work of any age. Its place is reconsidered after 15 minutes, then at
+doubling intervals. It keeps no quota. Up to 128 wait at once, not counting lower priorities, and up to 32 per
+drained node. The rest are retried on their timers.
 """
 
 from __future__ import annotations
