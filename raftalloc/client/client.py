@@ -214,10 +214,12 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
     transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
     members = shared_members(tuple(addresses), tls)
+    refresher: MemberRefresher | None = None
 
     def connect(address: str) -> Transport:
         transport = transports[address] = GrpcTransport(address, tls, token, members)
-        transport.on_members_lost = refresher.start
+        if refresher:
+            transport.on_members_lost = refresher.start
         return traced(transport, address)
 
     if tls is not None and not tls.certificate:

@@ -49,4 +49,4 @@ def test_the_image_gets_every_file_and_extra_of_the_wheel():
     ignore_file = (ROOT / "deploy/Dockerfile.dockerignore").read_text()
     assert set(re.findall(r"^!(.+)$", ignore_file, re.MULTILINE)) == needed
     extras = set(re.search(r'"\.\[(.+)]"', DOCKERFILE)[1].split(","))
-    assert extras == set(PROJECT["project"]["optional-dependencies"]) - {"fast", "llm"}
+    assert extras == set(PROJECT["project"]["optional-dependencies"]) - {"fast"}

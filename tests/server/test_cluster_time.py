@@ -1,7 +1,7 @@
 """A single replica follows its wall clock after a long stop, a suspension or a correction."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
@@ -9,7 +9,7 @@ from raftalloc.api.v1 import admin_pb2, allocator_pb2, rollups_pb2
 from raftalloc.cli.commands.cluster.status_problems import find_problems
 from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
-from raftalloc.errors import InvalidRequest, Unauthenticated, Unavailable
+from raftalloc.errors import InvalidRequest, Rejected, Unauthenticated, Unavailable
 from raftalloc.server.embedded import open_embedded
 from raftalloc.service.fsm.clock import ClusterClock
 from tests.integrations.export.scenarios import ShiftedClock, allocate, owned, register
@@ -45,7 +45,9 @@ def test_45_days_are_caught_up(run, tmp_path, is_stopped):
             )
         before_ms = clock.wall_ms()
         assert before_ms - 2_000 <= (await allocate(client)).granted_ms <= clock.wall_ms() + 2_000
-        await client.allocator.renew(allocator_pb2.RenewRequest(**owned(held)))
+        # An embedded replica stops together with its holders, so only a suspension extends their leases.
+        with pytest.raises(Rejected, match="expired") if is_stopped else nullcontext():
+            await client.allocator.renew(allocator_pb2.RenewRequest(**owned(held)))
         assert await problems(client) == ["retention"]
         assert (await client.admin.confirm_time(admin_pb2.ConfirmTimeRequest())).step_ms
         assert await problems(client) == []

@@ -23,6 +23,7 @@ from raftalloc.web.encoding import encode
 from tests.analytics.analysis.recorded import DAY, RecordedLog
 from tests.core.support.budgets import set_prices
 from tests.core.support.commands import allocate, node
+from tests.web.locators import cells, fact, figure, panel
 from tests.web.support import call_llm, open_site
 from tools.support.browser import FIND_CLIPPED
 
@@ -106,22 +107,6 @@ def add_other_work(site):
     )
     site.run(client.analytics.report_use(report))
     site.run(call_llm(client, LONG, LONG, input_tokens=900_000))
-
-
-def panel(main, title):
-    return main.locator(".panel").filter(has=main.page.get_by_role("heading", name=title))
-
-
-def cells(within, title):
-    return within.locator(f'td[data-label="{title}"]')
-
-
-def figure(main, label):
-    return main.locator(f'.tile:has(> span:text-is("{label}")) strong')
-
-
-def fact(main, label):
-    return main.locator(f'dt:text-is("{label}") + dd')
 
 
 def test_an_ended_workflow_is_found_with_its_timeline_usage_and_budget(site):

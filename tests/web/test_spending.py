@@ -7,8 +7,8 @@ from playwright.sync_api import expect
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.errors import Rejected
+from tests.web.locators import cells, figure, panel
 from tests.web.support import call_llm, open_site
-from tests.web.test_questions import cells, figure, panel
 from tools.support.browser import SETTLED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

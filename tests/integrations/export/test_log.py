@@ -22,7 +22,7 @@ def reader(**replicas):
             return events_pb2.ReadResponse(next_index=indices.stop)
         return events_pb2.ReadResponse(next_index=request.from_index + 1, chain_digest="ab")
 
-    return LogReader(SimpleNamespace(endpoints=list(replicas), events=SimpleNamespace(read=read)))
+    return LogReader(SimpleNamespace(addresses=list(replicas), events=SimpleNamespace(read=read)))
 
 
 @pytest.mark.parametrize(("cursor", "resumed_at"), [(20, None), (9, None), (5, 10)])

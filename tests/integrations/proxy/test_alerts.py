@@ -9,8 +9,8 @@ from aiohttp import web
 
 from raftalloc.telemetry.proxy_metrics import ProxyMetrics
 from scripts import dashboards
+from tests.deploy.prometheus import check_dashboards, process, start_prometheus
 from tests.deploy.shipped_files import PROMETHEUS
-from tests.deploy.test_prometheus import check_dashboards, process, start_prometheus
 from tools.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
