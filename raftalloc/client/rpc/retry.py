@@ -326,7 +326,13 @@ class Caller:
             tried.add(target)
             try:
                 response, trailing = await self._send_to(
-                    target, method, request, response_type, deadline, metadata=metadata
+                    target,
+                    method,
+                    request,
+                    response_type,
+                    deadline,
+                    metadata=metadata,
+                    is_named=bool(address),
                 )
             except (Unavailable, OutcomeUnknown) as error:
                 self.record_failure(target, error)
@@ -353,8 +359,12 @@ class Caller:
         deadline: float,
         *,
         metadata: Sequence[tuple[str, str]] = (),
+        is_named: bool = True,
     ) -> tuple[Response, Mapping[str, str | bytes]]:
-        """Call one replica, through an endpoint if it may be unreachable from here."""
+        """Call one replica. One that the caller named is reached through an endpoint if need be.
+
+        Any other call is sent only once, since it may be a write that the leader serves.
+        """
 
         async def send(
             to: str, *extra: tuple[str, str]
@@ -364,7 +374,7 @@ class Caller:
                 method, request, response_type, timeout=seconds, metadata=(*metadata, *extra)
             )
 
-        if not self._router.is_direct(address):
+        if is_named and not self._router.is_direct(address):
             with contextlib.suppress(Unavailable):
                 response, trailing = await send(self._router.pick(), (TARGET, address))
                 if trailing.get(TARGET) == address:  # An older replica responds for itself.

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, types_pb2, usage_pb2
 from raftalloc.client.client import Client
+from raftalloc.client.rpc.retry import Caller
+from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.sessions import WINDOW
 from raftalloc.errors import (
     Compacted,
@@ -380,3 +383,19 @@ def test_status_skips_unreachable_replicas(run: Run, replicas: Any) -> None:
                 await client.admin.status()
 
     run(scenario())
+
+
+def test_membership_change_is_sent_once_to_a_leader_that_is_not_yet_connected(run):
+    sent = []
+
+    async def unary(method, _request, response_type, **_options):
+        sent.append(method)
+        return response_type(), {}
+
+    transport = SimpleNamespace(unary=unary)
+    router = Router(["a:1"], lambda _: transport, lambda: 0.0, is_connected=lambda _: False)
+    router.leader = "b:1"
+    caller = Caller(router, timeout=10, attempt_timeout=10)
+    request = admin_pb2.AddReplicaRequest()
+    run(caller.call_replica("", "AddReplica", request, admin_pb2.AddReplicaResponse))
+    assert sent == ["AddReplica"]
