@@ -65,6 +65,7 @@ SPAN_NAMESPACES = (
     "get",
     "log",
     "outcome",
+    "proxy",
     "rejection",
     "request",
 )

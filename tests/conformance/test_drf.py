@@ -137,8 +137,9 @@ def test_mesos_sorts_by_weighted_share(harness):
     assert sorter.sorted() == ["d", "b", "c", "a"]
 
 
+@pytest.mark.parametrize("backfill", [commands.GREEDY, commands.CONSERVATIVE])
 @pytest.mark.parametrize("seed", slow_after_first(range(20)))
-def test_drf_fairness_on_random_instances(seed):
+def test_drf_fairness_on_random_instances(seed, backfill):
     """Check the paper's properties for small tasks, with a tolerance of one task."""
     rng, harness = SeededRandom(seed), Harness(replicas=None)
     capacity = {"cpu": 40_000, "memory": 40 * 1024}
@@ -146,6 +147,7 @@ def test_drf_fairness_on_random_instances(seed):
         name: {"cpu": rng.choice((500, 1000, 2000)), "memory": rng.choice((512, 1024, 2048))}
         for name in ("a", "b", "c")
     }
+    harness.submit_at(1000, commands.SetQueue(backfill=backfill))
     order = start_order(harness, capacity, tasks)
     counts = {name: order.count(name) for name in tasks}
     most = {
@@ -157,9 +159,13 @@ def test_drf_fairness_on_random_instances(seed):
         for kind, total in capacity.items()
     }
     unsatisfied = {name: count for name, count in counts.items() if count < 50}
+    fitting = {name for name in tasks if all(left[kind] >= tasks[name][kind] for kind in left)}
+    state = harness.state
+    holders = {state.queue.requests[each].queued.agent_type for each in state.planned_starts.by_id}
+    is_rest_held = backfill != commands.GREEDY and bool(holders - fitting)
     for name in unsatisfied:
-        # Pareto efficiency: no further task fits.
-        assert any(left[kind] < amount for kind, amount in tasks[name].items())
+        # Pareto efficiency: no further task fits, unless the rest is held for a larger one ahead of it.
+        assert name not in fitting or is_rest_held
         # Sharing incentive: at least a third of the fleet, within one task.
         assert (counts[name] + 1) * most[name] >= Fraction(1, len(tasks)) - max(most.values())
         # Envy-freeness: no other user's bundle would fit more tasks, within one task each.

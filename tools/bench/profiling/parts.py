@@ -81,6 +81,7 @@ TABLE: Final = {
     "raftalloc.telemetry": "other",
     "raftalloc.decoded": CALLER,
     "raftalloc.errors": CALLER,
+    "raftalloc.installation": CALLER,
     "raftalloc.memory": CALLER,
     "raftalloc.ports": CALLER,
     "raftalloc.system": CALLER,
