@@ -68,6 +68,7 @@ SPAN_NAMESPACES = (
     "proxy",
     "rejection",
     "request",
+    "upstream",
 )
 """Tracing names that look like module paths."""
 

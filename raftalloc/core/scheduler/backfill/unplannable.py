@@ -44,7 +44,10 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     # Skip any cached request that has left the queue.
     unplannable = list(filter(None, map(requests.get, state.caches.unplannable)))
     slots = np.array([pending.slot for pending in unplannable])
-    if not len(slots) or buckets.provider_needs(slots).any():
+    if not len(slots):
+        return may_enable
+    slots = slots[_providers_suffice(state, slots, ending, unplannable)]
+    if buckets.provider_needs(slots).any():
         return may_enable  # The check below covers only the demand on nodes.
     nodes, node_indexes = np.unique(columns["node"][ending], return_inverse=True)
     free = _long_term_free(state, nodes, ending, unplannable)
@@ -59,6 +62,19 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     return may_enable
 
 
+def _providers_suffice(
+    state: State, slots: Column, ending: Column, unplannable: list[PendingRequest]
+) -> Mask:
+    """Select the bucket slots for which some provider of each needed kind may get enough free."""
+    needs = state.queue.buckets.provider_needs(slots)
+    if not needs.any():
+        return np.ones(len(slots), np.bool_)
+    providers = np.array(sorted(state.fleet.providers()), np.int64)
+    most_free = _long_term_free(state, providers, ending, unplannable).max(axis=0, initial=0)
+    suffices: Mask = (needs <= most_free[: needs.shape[1]]).all(axis=1)
+    return suffices | (state.queue.buckets.has_alternatives[slots] != 0)
+
+
 def _is_open_ended(state: State, rows: Column) -> Mask:
     columns = state.allocations.table.columns
     is_open: Mask = (columns["ends_ms"][rows] == 0) & (columns["preempt_ms"][rows] == 0)
@@ -71,14 +87,14 @@ def _long_term_free(
     """Return an upper bound on the `(nodes, kinds)` capacity that can become free.
 
     Only open-ended allocations stay, unless they are in `ending` or one of the requests may await them.
-    `nodes` must be sorted.
+    `nodes` are sorted fleet rows, of either nodes or providers.
     """
     allocations = state.allocations
     gone = dict.fromkeys(ending.tolist())
     on_nodes = map(allocations.supplier_index.rows, work.counted(nodes.tolist(), 5))
-    rows = np.array(
-        [row for node_rows in on_nodes for row in node_rows if row not in gone], np.int64
-    )
+    # An allocation can use several providers.
+    staying = dict.fromkeys(row for node_rows in on_nodes for row in node_rows if row not in gone)
+    rows = np.array(list(staying), np.int64)
     # A draw uses a reservation's capacity. Leaving draws out keeps the result an upper bound.
     is_draw = allocations.table.columns["reservation_id"][rows] != 0
     stays = _is_open_ended(state, rows) & ~is_draw
@@ -86,8 +102,12 @@ def _long_term_free(
         oldest = min(unplannable, key=lambda pending: pending.queued.request_id)
         highest = max(unplannable, key=lambda pending: pending.queued.priority)
         stays &= ~is_outranked(state, oldest, rows) & ~is_outranked(state, highest, rows)
+    if not state.fleet.is_node[nodes].all():
+        stays &= (
+            allocations.table.columns["replaces"][rows] == 0
+        )  # It shares its original's providers.
     _, kinds, amounts, suppliers, _ = allocations.all_parts(rows[stays])
-    on_node = state.fleet.is_node[suppliers]
+    on_node = np.isin(suppliers, nodes)
     free = state.fleet.matrix.capacity[nodes]
     cells = nodes.searchsorted(suppliers[on_node]), kinds[on_node]
     np.subtract.at(free, cells, amounts[on_node])
