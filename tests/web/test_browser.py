@@ -21,6 +21,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.client import Client
 from raftalloc.web.encoding import encode
+from tests.web.locators import figure
 from tests.web.support import call_llm, open_site
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -407,13 +408,13 @@ def test_page_survives_a_failover_and_marks_stale_data(site):
     leader = site.run(cluster.wait_leader())
     site.run(cluster.kill(leader))
     site.run(site.manager.register_node("late", {"cpu": 1}))
-    expect(main.locator(".tile").first.locator("strong")).to_have_text("4")
+    expect(figure(main, "Nodes ready")).to_have_text("4")
     expect(main.locator("tr").filter(has_text="unreachable")).to_contain_text(leader)
     expect(site.page.locator(".banner")).to_have_count(0)
 
     site.run(cluster.kill(site.run(cluster.wait_leader(other_than=leader))))
     expect(site.page.locator(".banner")).to_contain_text("Stale data")
-    expect(main.locator(".tile").first.locator("strong")).to_have_text("4")
+    expect(figure(main, "Nodes ready")).to_have_text("4")
     cluster.start()
     expect(main).to_contain_text("3 of 3", timeout=WAIT_TIMEOUT_S * 1000)
     expect(site.page.locator(".banner")).to_have_count(0)
