@@ -313,6 +313,7 @@ class SecureChannels:
         for channel in filter(None, channels):
             await channel.raw.close()
         await asyncio.gather(*self._closing)
+        FORK_GUARD.note_close()
 
     def _resolve_again(self, failed: Channel) -> None:
         """Open a new channel, because gRPC retries a failed lookup only after up to two minutes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 import weakref
@@ -28,12 +29,17 @@ class ForkGuard:
         self._channels: weakref.WeakSet[object] = weakref.WeakSet()
         self._is_unsafe = False
         self._has_used_grpc = False
+        self._has_closed_channels = False
         self._exiting: deque[str] = deque(maxlen=64)
         os.register_at_fork(before=self._wait_for_shutdown, after_in_child=self._on_fork)
 
     def track(self, channel: object) -> None:
         self._channels.add(channel)
         self._has_used_grpc = True
+
+    def note_close(self) -> None:
+        """Make the next fork free the closed channels, which reference cycles may still hold."""
+        self._has_closed_channels = True
 
     def expect_exit(self, native_id: int | None) -> None:
         """Make the next fork wait until a stopped thread has left the process."""
@@ -51,6 +57,9 @@ class ForkGuard:
         gRPC shuts down in the background. And before Python 3.13, `Thread.join` returns before
         OpenSSL's thread destructor, which takes a global lock.
         """
+        if self._channels and self._has_closed_channels:
+            self._has_closed_channels = False
+            gc.collect()
         if self._channels or not (self._has_used_grpc or self._exiting) or not _THREADS.is_dir():
             return
         for _ in range(_POLLS_MAX):
