@@ -30,7 +30,7 @@ def test_a_job_waits_for_api_quota_and_is_then_bound(site):
     (name,) = eventually(lambda: site.pods().keys() - {"first"})
     site.await_event(name, "Queued")
     described = site.plane.run("kubectl", "describe", "pod", "-n", site.namespace, name)
-    assert re.search(r"Queued .* raftalloc .*position 1 .*api_quota.llm", described), described
+    assert re.search(r"Queued .* raftalloc .*api_quota.llm.*position 1 ", described), described
     assert site.is_gated(name)
 
     site.set_phase("first", "Succeeded")
