@@ -72,7 +72,8 @@ def _providers_suffice(
     providers = np.array(sorted(state.fleet.providers()), np.int64)
     most_free = _long_term_free(state, providers, ending, unplannable).max(axis=0, initial=0)
     suffices: Mask = (needs <= most_free[: needs.shape[1]]).all(axis=1)
-    return suffices | (state.queue.buckets.has_alternatives[slots] != 0)
+    suffices |= state.queue.buckets.has_alternatives[slots] != 0  # `needs` omits those.
+    return suffices
 
 
 def _is_open_ended(state: State, rows: Column) -> Mask:
