@@ -221,8 +221,8 @@ class StatusResponse(_message.Message):
     refuses_new_work: _builtins.bool
     """Whether this replica leads and refuses new work, because disk space is low on it or on too many voters."""
     catching_up: _builtins.str
-    """What this replica still needs from the others: a snapshot, over 1,000 entries, or the history.
-    Empty once it could take the place of any of them.
+    """The data that this replica has yet to copy from its peers: a snapshot, over 1,000 log entries,
+    or the history. Empty once it has caught up.
     """
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...

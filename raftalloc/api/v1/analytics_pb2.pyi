@@ -316,8 +316,9 @@ class KindEfficiency(_message.Message):
     another kind.
     """
     measured_hours: _builtins.float
-    """The load that node agents measured, whoever caused it, and the capacity that they covered."""
+    """The load that node agents measured, including that of processes without an allocation."""
     measured_capacity_hours: _builtins.float
+    """The capacity of the nodes that reported those measurements."""
     def __init__(
         self,
         *,

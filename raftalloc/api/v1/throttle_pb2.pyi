@@ -1677,7 +1677,7 @@ Global___CallPricing: _TypeAlias = CallPricing  # noqa: Y015
 
 @_typing.final
 class BudgetBalance(_message.Message):
-    """What calls can still spend of one budget."""
+    """The remaining balance of one budget that calls can spend."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

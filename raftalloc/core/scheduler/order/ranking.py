@@ -176,7 +176,8 @@ def slot_classes(state: State, request_ids: Column | None = None) -> Column:
     buckets = state.queue.buckets
     levels = buckets.level
     if request_ids is not None and state.rules.bounded_ageing:
-        levels = levels * (request_ids == buckets.head)  # A head lends its rank to nobody.
+        # Only a bucket's head is overdue. The requests behind it keep their own priority class.
+        levels = levels * (request_ids == buckets.head)
     return _classes(state, buckets.priority, levels)
 
 
