@@ -4,6 +4,8 @@
 
 A file holds the blocks in (`after`, `last`]: a checkpoint line, then the blocks in msgpack. With
 encryption at rest, the whole content is sealed under the file's name. Replicas can share a directory.
+
+The blocks are a list of `[index, block]`, whose SHA-256 is in the checkpoint.
 """
 
 from __future__ import annotations

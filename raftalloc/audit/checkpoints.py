@@ -3,6 +3,9 @@
     {"checkpoint":{...,"cluster_id":...,"certificates":...},"signature":"..."}
 
 A line has one valid spelling, so it cannot carry text that the signature does not cover.
+
+The line is compact ASCII. The signature, in Base64, covers `raftalloc audit checkpoint`, a zero
+byte and the value of `checkpoint`. RSA uses PKCS #1 v1.5 and ECDSA uses DER, both with SHA-256.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A record's line ends with `chain`, the SHA-256 of the previous `chain` and the line without that key.
 The checkpoint fixes the chain at the end of its part. It also lists a short digest of each record,
 so the first bad record can be named even if the chain was recomputed.
+
+The chain starts as 32 zero bytes, and does not cover newlines. A checkpoint's `after` repeats the
+previous one's `next`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages."""
+"""Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages.
+
+Files are UTF-8 or UTF-16, and may be gzipped.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translate the `policies` section into queue options and quota defaults."""
+"""Translate the `policies` section into queue options and quota defaults.
+
+A policy that contradicts a `queue` option is an error. Python and the CLI apply the quota defaults
+to quotas that they create, and other gRPC clients can read them from `GetQuotaUsage`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Combine a configuration file, the files that it includes and the environment."""
+"""Combine a configuration file, the files that it includes and the environment.
+
+A later include overrides an earlier one, the including file overrides both, its `overrides` come
+next, and environment variables override all. A relative path starts at the file that contains it.
+"""
 
 from __future__ import annotations
 

@@ -7,4 +7,7 @@
     report, chart    JSON and SVG output
 
 All modes compute their statistics with `raftalloc.analytics`.
+
+Policy evaluation preserves holding times, not release times, because work takes equally long
+whenever it starts.
 """

@@ -3,6 +3,21 @@
 A sealed value is `magic (4) | key id (4) | nonce (24) | ciphertext | tag (16)`. The nonce is random.
 Its first half derives a key for this value alone, and its second half is the GCM nonce. There is no
 counter that a truncation, a restore, a fork or a copied directory could rewind.
+
+The magic is `c1 52 41 01`, and the value's key is the HMAC-SHA256 of its first 20 bytes. The chance
+of any repeat among 2^64 values is below 2^-64. The key id, sealing key and index key are separate
+HMACs of the secret. Index keys are hashed with 16-byte keyed BLAKE2s.
+
+Associated data binds each value to its place:
+
+    log batch               the batch number and the segment's tag
+    incoming snapshot       the file offset
+    block, store metadata   the cluster id and database key
+    snapshot manifest       the index and stored size
+    snapshot state          the offset and the sealed manifest
+    rollup chunk            the row's key, which holds no names
+    archive file            the file name
+    backup frame            the digest of all preceding bytes
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@
 
 Logs go to stderr. SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits
 immediately. The data directory is safe against SIGKILL.
+
+If DNS does not respond at startup, the replica waits. A name that does not exist gives exit code
+78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78. If the
+installation is read-only, set `NUMBA_CACHE_DIR` to a writable directory, or the fast path is
+compiled on every start.
 """
 
 from __future__ import annotations

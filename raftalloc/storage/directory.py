@@ -12,6 +12,9 @@ A directory is rejected, unmodified, if it belongs to another cluster or replica
 format, needs a key that is not configured, or holds unrelated files. It is also rejected if the
 Raft log is missing, because the replica would have forgotten its vote and the entries it
 acknowledged.
+
+With encryption, `identity.json` and segment headers carry format 2, and `stopped.json` omits the
+error text. The log and the event store are always under the one key that `identity.json` names.
 """
 
 from __future__ import annotations

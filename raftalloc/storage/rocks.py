@@ -17,6 +17,9 @@ but fails on earlier corruption.
 
 Raw mode stops rocksdict from pickling values. rocksdict holds the GIL, so cluster replicas run this
 store in a child process (see `process`).
+
+Retention deletes blocks as a key range, which makes RocksDB compact their files. Until then, files
+that hold only deleted blocks do not count towards the size limit.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ They lose their checkpoints, whose hard links would keep deleted event files on 
 With encryption, the caller's manifest is sealed and bound to the index and size. The state is sealed
 in pieces, each bound to its position and to that sealed manifest. Sizes and digests describe the
 stored bytes, so accidental damage is still told apart from tampering.
+
+Snapshots are synced after each megabyte, so that Raft syncs do not queue behind large writes.
 """
 
 from __future__ import annotations

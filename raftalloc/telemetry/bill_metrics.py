@@ -2,6 +2,9 @@
 
 The values come from the rollups, so every replica reports the same ones, also after a restart. The
 counters hold what providers reported, which only grows. Estimates can be withdrawn, so they are gauges.
+
+The label `team` is the top-level quota, and `quota` the one that made the calls. Changing a past
+price changes the cost.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ updated as events occur. State gauges are computed from one `GaugeSample` per sc
 nothing between scrapes.
 
 The metric reference is generated from the help strings, so each must be complete on its own.
+
+Counters restart at zero with the process, and do not count events recovered from the event store.
+Every rejection code, end reason and shed priority has a series from the start, so that `increase()`
+sees its first occurrence. No label holds an allocation, node or workflow id, and an agent id
+appears only if it has a rate limit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Error isolation for observers: metrics, watchers and other code that no decision depends on."""
+"""Error isolation for observers: metrics, watchers and other code that no decision depends on.
+
+Errors are logged and counted in `raftalloc_observer_errors_total`, and the replica keeps running. A
+failed delivery ends the watch streams before the affected entry, so clients resume without a gap.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,21 @@
-"""The faults: how each begins and ends, and what it needs of the machine."""
+"""The faults: how each begins and ends, and what it needs of the machine.
+
+    kill, kill-follower, kill-all   SIGKILL the leader, a follower or all replicas, then restart
+    pause               SIGSTOP the leader, then SIGCONT
+    restart             SIGTERM the leader, then restart
+    clock               step all wall clocks a little and the leader's a lot, then kill the leader
+    certificates        renew all and revoke the old ones, then renew again and let those expire
+    upgrade             upgrade one replica, with the leader last, and finally raise the rules
+    partition-both      cut a minority with the leader off from the other replicas and the clients
+    partition-one-way   drop what that minority sends to the other replicas, or receives from them
+    partition-peers     cut the leader off from the other replicas, but not from clients
+    loss, delay         drop some packets, or delay and reorder all
+    disk-full           fill the leader's disk until it exits, start it there, then free the space
+    power               shut down all file systems without flushing, then kill, remount and restart
+
+`partition` stands for all three partitions. No call may fail during `certificates`. Faults that are
+listed with `upgrade` hit the mixed cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The soak's load, and its samples of one replica that no fault restarts, so that a leak can build up."""
+"""The soak's load, and its samples of one replica that no fault restarts, so that a leak can build up.
+
+A soak of 20 minutes or more fails if it reaches under 90% of the rate, or if a median of its last
+quarter exceeds that of the third by more than this: 10% for the replica's memory, 20% for its
+workers' memory, descriptors and data without the rollups, and 50% and 100% for the median and 99th
+percentile of latency. Disk use per million grants is the growth of the event store in the first
+quarter, and of the rollups in the whole run.
+"""
 
 from __future__ import annotations
 

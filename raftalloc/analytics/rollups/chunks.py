@@ -2,6 +2,11 @@
 
 Chunks hold changes to a level, not its values, so their size follows activity and not the number of live
 allocations. Each day starts with its opening levels, and can be read without the days before it.
+
+Each measure has one table for its narrow dimensions, and one more for each of `agent`, `workflow`
+and `node`. A slice or hour holds two sums per row: the changes, and each change multiplied by its
+offset in time. These give the integral up to any later time. Idle capacity is not stored: it is
+what the other accounts leave.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The labels that facts get from the fleet and the quota tree of their time."""
+"""The labels that facts get from the fleet and the quota tree of their time.
+
+When a node changes its class or pool, or a quota its parent, the affected allocations are taken off
+their old labels and added to the new ones. The stored `node_class` includes the node's GPU models,
+which a query splits off.
+"""
 
 from __future__ import annotations
 

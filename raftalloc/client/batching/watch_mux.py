@@ -13,6 +13,8 @@ A watcher uses a dedicated stream in these cases:
 - When a server error may concern its filter. If the dedicated stream works, it rejoins, but only
   once.
 - Permanently, if the replica is too old to support WatchMany.
+
+A stream on a follower can be up to a heartbeat behind.
 """
 
 from __future__ import annotations

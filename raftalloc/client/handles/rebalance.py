@@ -9,6 +9,8 @@ A plan is computed at one log index and validated with `Simulation.WhatIf`. Move
 constraints, devices, quotas or reservations are excluded and the plan is recomputed. Allocations
 that are non-preemptible, drawn from a reservation, being preempted or already migrating never move.
 Throttled nodes, and those in pools that are dedicated to other quotas, are never targets.
+
+Planning is in the client so that nothing moves unasked, and a new objective needs no server change.
 """
 
 from __future__ import annotations

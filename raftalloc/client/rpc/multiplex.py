@@ -3,6 +3,8 @@
 The stream opens in the background, and is used only once the replica has accepted it. Until then,
 and with a release that lacks it, calls are ordinary RPCs. Those also diagnose connection failures.
 Long polls wait for the stream instead, because its pings show that their connection is alive.
+
+A proxy sees one long call, and cannot balance or log the calls inside it.
 """
 
 from __future__ import annotations

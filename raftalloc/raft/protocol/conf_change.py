@@ -4,6 +4,8 @@ A new change requires that the previous one and an entry of the leader's term ha
 dissertation, 4.1, with the 2015 correction). The leader promotes learners that catch up. A leader
 that is no longer a voter does not count itself; once that change commits, it promotes itself if it
 is a learner and steps down if it was removed.
+
+A removed voter may campaign until its removal commits, because it may hold the longest log.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ carry the member's configured incarnation.
 
 A removed replica never receives the entry that removes it. Its peers notify it when that entry
 commits and whenever it requests a pre-vote.
+
+If a log predates incarnations, replace each replica in turn to give it one.
 """
 
 from __future__ import annotations

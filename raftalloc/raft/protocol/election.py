@@ -11,6 +11,12 @@ The library campaigns, grants and counts votes, and deposes a leader that has lo
 - A failed host or network closes nothing. A follower therefore probes a silent leader's host, whose
   kernel responds even while the process is busy, and starts a fast election if it does not.
 - A leader whose disk hangs steps down.
+
+The host probe needs Linux, and has no effect through a TCP proxy. A hung process on a live host
+still takes the whole timeout.
+
+Check-quorum uses `raft.election_max_ms` and has no option of its own. A shorter time would depose
+healthy leaders, and a longer one would keep clients at a leader that may have been replaced.
 """
 
 from __future__ import annotations

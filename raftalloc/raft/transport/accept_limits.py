@@ -1,4 +1,9 @@
-"""Limits on incoming connections and on peers outside the known configuration."""
+"""Limits on incoming connections and on peers outside the known configuration.
+
+A replica that missed a membership change may not know the current leader. Unless it has a known
+leader, it therefore accepts appends, snapshots and vote requests from a few non-member peers with
+replica certificates. This is why a removed replica's certificate must be revoked.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,9 @@
 Until then, `HELLO_BYTES_MAX` and `HANDSHAKE_SECONDS` apply. An idle connection is pinged every
 `PING_SECONDS` and closed after `IDLE_TIMEOUT_SECONDS` without incoming data. It is also closed if
 its queue exceeds `QUEUE_BYTES_MAX`, which bounds memory; Raft retransmits the lost messages.
+
+TLS runs over memory buffers, so connections can be rate-limited before the handshake and followers
+can share encoded frames.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ further write is attempted.
 
 Entries from `first_index` on are also held in memory. Of the compacted prefix, only the last term
 and the cluster configuration are retained.
+
+The start after a failed write or sync rewrites the last batch, because the kernel may have marked
+unwritten pages clean.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ its newest segments would look complete. Versions that predate seals ignore them
 
 A header is `magic | format | length | crc`, fixed across formats, followed by a msgpack body and
 its CRC32C.
+
+The body holds the identity, sequence number, previous batch, next index, term, vote, commit index
+and a nonce, so a segment does not depend on deleted predecessors. An invalid last batch counts as
+torn if it contains an all-zero 512-byte sector and nothing valid follows.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Compare a set-up file with a cluster, and apply the differences.
 
 A plan follows from the cluster's state alone, so applying again continues an interrupted apply.
+
+Pruning covers the sections that the file has, even empty ones. It keeps the parents of remaining
+quotas and the caller's own right to manage access. A scoped administrator prunes only the quotas
+and rate limits below its own quota.
 """
 
 from __future__ import annotations

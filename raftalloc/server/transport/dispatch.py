@@ -2,6 +2,10 @@
 
 interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> admission ->
 gate -> authorize -> reject unknown fields -> servicer -> redact
+
+Early in a failover, a replica holds the calls that need a leader instead of failing them, which
+spares clients a backoff. A stale state must not cause a final error, so a replica catches up before
+it denies a call. If it cannot, the client tries another.
 """
 
 from __future__ import annotations

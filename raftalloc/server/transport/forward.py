@@ -1,6 +1,8 @@
 """Forward calls from a follower to the leader without decoding them.
 
 Frequent calls share one `Calls.Multiplex` stream, on which background calls wait for each other.
+
+Forwarding costs a hop more than a redirect, but lets plain gRPC clients use any replica.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ log entry that extends the leases. It never goes backward: if it is ahead, it ru
 
 A new leader extends leases and sessions by the time spent without a leader. A cold start adds
 `GRACE_MS`, because neither the exact start of the outage nor the wall clock error is known.
+
+The leader shares its clock only after its `TakeLead` commits, so that a successor would still see
+the whole gap. After a full restart, the first leader waits for a majority's wall clocks.
 """
 
 from __future__ import annotations

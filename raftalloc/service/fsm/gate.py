@@ -5,6 +5,10 @@ that true for the code that it runs, but pauses a long step at its `core.work` c
 sockets and health probes run during the pause. Other gated steps wait, in arrival order.
 
 A step that has begun always finishes: cancellation takes effect at its next await, as usual.
+
+A *step* is the code between two awaits. Garbage collection and single library calls cannot pause.
+The applied index advances only when an entry is complete. The simulator uses a small budget, so
+that faults arrive in the middle of entries.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The hash chain is verified at every block, so corrupt or missing blocks are reported with their
 index.
+
+If deciding a stored batch again gives different bytes (see `replay`), recovery starts again from
+the snapshot and folds the stored events.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Write the log entry of a restore, and find the indexes that it skipped.
 
 See `core.model.restores` for the size of the jump.
+
+The entry comes from the proposer `system:restore`, and continues the hash chain. The Raft term
+jumps to the same number. The transport refuses a peer whose term is far from its own, unless one of
+them is empty.
 """
 
 from __future__ import annotations

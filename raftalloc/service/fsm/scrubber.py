@@ -1,4 +1,8 @@
-"""Look for damage in the event store and its snapshots, before a backup or a restart needs them."""
+"""Look for damage in the event store and its snapshots, before a backup or a restart needs them.
+
+A compaction that meets damage stops all writes. Finding damage therefore suspends compactions, and
+leaves the file `db/DAMAGED` until a pass succeeds.
+"""
 
 from __future__ import annotations
 

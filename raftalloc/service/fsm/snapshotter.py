@@ -4,6 +4,8 @@ A small state is serialized immediately. A large one is serialized in slices of 
 while entries continue to be applied. The result may take a second or two, but copy-on-write keeps
 it consistent with the starting index (`core/codec/snapshot_writer.py`). Requests at the same index
 share one result.
+
+Copying the state at once would stall the event loop, and forking is unsafe with threads.
 """
 
 from __future__ import annotations

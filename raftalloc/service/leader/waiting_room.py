@@ -1,4 +1,9 @@
-"""Run `Turns` on the leader, while any rate-limit waiter sleeps."""
+"""Run `Turns` on the leader, while any rate-limit waiter sleeps.
+
+A limiter sleeps in the long poll `AwaitTurn`, and a permit in `Acquire`. A call that waits costs
+two log entries, one to join the queue and one for the grant. A retry that the leader answers
+without an entry is not counted in metrics or reports.
+"""
 
 from __future__ import annotations
 

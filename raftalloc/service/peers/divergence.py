@@ -15,6 +15,9 @@ holds a snapshot back until a majority of voters match both of the leader's dige
 index. If necessary, it requests a checkpoint through gossip and forces an entry at that time. After
 `VERIFY_TIMEOUT_SECONDS` without a dispute, the snapshot is sent anyway: the peers are down or run
 an incomparable version, and the cluster must still make progress.
+
+A diverged replica marks its directory. Its process stays up to report the cause, since a supervisor
+would simply restart it.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ A *pause mark* also starts recovery mode at the skipped entry. A replica makes o
 `recovery.pause_at` names the entry at which it stopped. Pause marks and plain marks never count
 towards the same majority. Once a pause has taken effect it is part of the replicated state, so the
 report of a single peer is enough for a replica that catches up later.
+
+During a pause, budgets are charged and renewed but preempt nothing. Rate limits serve calls, but
+holds do not expire and breakers do not recover. Every replica must run 0.3.0 or later.
 """
 
 from __future__ import annotations

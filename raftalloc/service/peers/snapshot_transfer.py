@@ -3,6 +3,9 @@
 An incoming snapshot is made durable before the state changes: first the history gap it will leave,
 then the snapshot itself. The state is swapped only after the Raft log has been reset to follow it.
 After a crash in between, recovery uses whichever state is on disk.
+
+Only the state is sent, because it is much smaller than the history. `event_repair` fetches the
+rest. Open event streams end with `UNAVAILABLE`.
 """
 
 from __future__ import annotations

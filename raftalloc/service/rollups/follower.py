@@ -5,6 +5,9 @@ On a busy machine it is also paced, so under a heavy load the rollups fall behin
 
 If blocks are missing, the rollups come from another replica. Failing that, they continue from a snapshot, and
 answers say from when they are complete.
+
+A gap shows as a page that does not extend the fold's hash chain. Rollups that are not empty first
+wait for event repair. Incomplete ones keep looking for a more complete copy.
 """
 
 from __future__ import annotations

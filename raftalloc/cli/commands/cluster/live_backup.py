@@ -1,4 +1,7 @@
-"""Back up a running cluster from a healthy replica, or else from the intact parts of a damaged one."""
+"""Back up a running cluster from a healthy replica, or else from the intact parts of a damaged one.
+
+A backup uses paged API reads, so that each page can be retried.
+"""
 
 from __future__ import annotations
 
