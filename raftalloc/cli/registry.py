@@ -152,7 +152,9 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "top",
             "Show a live view of replicas, resources, the queue and quotas.",
         ),
-        "usage": CommandSpec("accounting.usage", "app", "Show resource usage and cost reports."),
+        "usage": CommandSpec(
+            "accounting.usage", "app", "Show resource usage, now or over a period."
+        ),
         "analyze": CommandSpec(
             "analyze.main", "app", "Analyze trends, efficiency, bottlenecks, forecasts and costs."
         ),
@@ -188,7 +190,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "admin": CommandSpec(
             "cluster.admin",
             "app",
-            "Transfer leadership, take snapshots, apply settings and upgrade the rules.",
+            "Transfer leadership, take snapshots, check settings and upgrade the rules.",
         ),
         "replica": CommandSpec("cluster.replica", "app", "List, add, remove and replace replicas."),
         "backup": CommandSpec(

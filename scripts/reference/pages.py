@@ -102,7 +102,8 @@ def parameter_row(parameter: Any) -> Row:
 
 def cli_page() -> Iterator[str]:
     """Yield the command reference, describing shared options once."""
-    commands = dict(walk_commands(load_all()))
+    every_command = dict(walk_commands(load_all()))
+    commands = {name: command for name, command in every_command.items() if not command.hidden}
     rows = {
         name: [parameter_row(parameter) for parameter in command.params if not parameter.hidden]
         for name, command in commands.items()
@@ -125,6 +126,17 @@ def cli_page() -> Iterator[str]:
         yield table(("Parameter", "Description"), (r for r in rows[name] if r not in shared_rows))
         if flags := [row[0].strip("`") for row in rows[name] if row in shared_rows]:
             yield f"Shared options: {code_list(flags)}."
+    yield "## Other spellings"
+    yield (
+        "`--help` omits these commands, because others do the same. `submit --dry-run` is "
+        "`explain`, and `apply` and `diff` accept their file without `-f`. The spellings of "
+        "kubectl and Nomad also work, such as `get nodes` and `alloc stop 7`."
+    )
+    hidden = {name: command for name, command in every_command.items() if command.hidden}
+    yield table(
+        ("Command", "Description"),
+        ((f"`{name}`", command.help.splitlines()[0]) for name, command in hidden.items()),
+    )
 
 
 def option_row(block: str) -> Row | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -43,6 +44,27 @@ def test_registry_summaries_match_command_help():
     listed = LazyCommandGroup().commands
     for name, command in load_all().items():
         assert listed[name].help == command.help.splitlines()[0]
+
+
+@pytest.mark.parametrize(
+    ("group", "duplicate", "preferred"),
+    [
+        ("quota", "apply", "apply"),
+        ("quota", "diff", "diff"),
+        ("admin", "apply-config", "apply"),
+        ("at", "utilization", "usage"),
+        ("submit", "--dry-run", "explain"),
+    ],
+)
+def test_duplicate_is_unlisted_and_its_help_names_the_preferred_command(
+    group, duplicate, preferred, raftalloc
+):
+    listed = re.findall(r"(?m)^│ +(\S+)", raftalloc(group, "--help").stdout)
+    assert "--help" in listed
+    assert duplicate not in listed
+    result = raftalloc(group, duplicate, "--help")
+    assert result.exit_code == 0
+    assert f"`raftalloc {preferred}" in " ".join(result.stdout.split())
 
 
 def test_help_begins_with_the_first_steps(raftalloc):

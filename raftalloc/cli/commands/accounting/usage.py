@@ -113,9 +113,10 @@ def report(
     ] = Billing.SUM,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
 ) -> None:
-    """Report resource usage and cost over a period.
+    """Report resource usage over a period.
 
-    Accounts for all capacity as used, reserved, idle or out of service.
+    Accounts for all capacity as used, reserved, idle or out of service. For
+    costs, use `raftalloc analyze cost`.
     """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
@@ -330,7 +331,7 @@ class UsageGroup(TyperGroup):
 
 app = typer.Typer(
     cls=UsageGroup,
-    help="Show resource usage and cost reports.\n\n"
+    help="Show resource usage, now or over a period.\n\n"
     "Run `raftalloc usage` for the whole fleet, or `raftalloc usage QUOTA` for one quota.",
 )
 app.command("report")(report)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Transfer leadership, take snapshots, apply settings and upgrade the rules.",
+    help="Transfer leadership, take snapshots, check settings and upgrade the rules.",
 )
 
 
@@ -59,7 +59,7 @@ def snapshot(connection: Connection) -> None:
     connection.show(response, lambda: output.print_line(message))
 
 
-@app.command("apply-config")
+@app.command("apply-config", hidden=True)
 @cluster_command
 def apply_config(
     connection: Connection,

@@ -142,10 +142,10 @@ def reservations(
     reservation.show_list(connection, _apply_at_options(connection, context, moment, request))
 
 
-@app.command("utilization")
+@app.command("utilization", hidden=True)
 @cluster_command
 def utilization(connection: Connection, context: typer.Context, moment: AtOptions) -> None:
-    """Show fleet usage and capacity at that point."""
+    """Show fleet usage and capacity at that point, like `raftalloc usage --time TIME`."""
     request = _apply_at_options(connection, context, moment, usage_pb2.UtilizationRequest())
     usage.show_usage(connection, request)
 

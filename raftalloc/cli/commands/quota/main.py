@@ -213,10 +213,10 @@ def show_tree(connection: Connection) -> None:
     connection.show(response, print_text)
 
 
-@app.command("diff")
+@app.command("diff", hidden=True)
 @cluster_command
 def show_diff(connection: Connection, file: File) -> None:
-    """Show the changes that `quota apply FILE` would make."""
+    """Compare a file's quotas with the cluster, like `raftalloc diff -f FILE`."""
     diff_quota_file(connection, file)
 
 
@@ -225,14 +225,14 @@ def diff_quota_file(connection: Connection, file: Path) -> None:
     connection.show(request, lambda: _print_file_diff(file, request, rows))
 
 
-@app.command("apply")
+@app.command("apply", hidden=True)
 @cluster_command
 def apply_file(
     connection: Connection,
     file: File,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
 ) -> None:
-    """Apply the quotas in a file atomically.
+    """Apply the quotas in a file atomically, like `raftalloc apply -f FILE`.
 
     Shows the changes and asks for confirmation first.
     """

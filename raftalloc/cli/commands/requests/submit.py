@@ -49,15 +49,15 @@ def submit(
             help="Idempotency key. A retry with the same key returns the original result."
         ),
     ] = "",
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Explain what would happen without submitting.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", hidden=True)] = False,
 ) -> None:
     """Request resources from nodes and providers atomically.
 
     Exits with 0 if the request is fully granted, 7 if any of it is queued, and 1
     if any of it is rejected or withdrawn. Ctrl-C stops following but leaves the
     request in the queue.
+
+    To test a request without submitting it, use `raftalloc explain`.
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")
