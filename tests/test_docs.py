@@ -136,6 +136,13 @@ def test_links_resolve(path):
     assert broken == []
 
 
+@pytest.mark.parametrize("role", ["Agent author", "Operator", "Auditor"])
+def test_reading_path_has_at_most_4000_words(role):
+    (row,) = re.findall(rf"(?m)^\| {role} \|.*", read(INDEX))
+    pages = re.findall(r"\]\((.+?)\)", row)
+    assert 0 < sum(len(read(DOCS / page).split()) for page in pages) <= 4000
+
+
 def test_index_links_to_every_page():
     assert set(PAGES) - {README, INDEX} - {target for target, _ in local_links(INDEX)} == set()
 
