@@ -3,7 +3,7 @@
 Invariant: a backlog earns no rank. A bucket's head is *starved* only if
 
 - it has waited one ageing interval for each priority from its own to `CRITICAL`;
-- it is *passed over*, and nothing ahead in its *line* is running that started in the last interval
+- it is *passed over*, and nothing ahead in its *line* is running that started while it waited
   (`overtaking` defines both); and
 - a start could be planned for it, so that the rank is of use.
 
@@ -43,6 +43,8 @@ OVERDUE_MAX = 32
 """Maximum overdue requests and metered runs together."""
 EXCESS_INTERVALS_MAX = 2
 """The excess that a kind may have, in ageing intervals of the whole fleet."""
+PROGRESS_INTERVALS = 12
+"""Ageing intervals for which a running allocation shows that its line moves. A service may never end."""
 SCAN_MAX = 16
 """A review examines this many of the oldest heads, and as many others in rotation."""
 
@@ -109,10 +111,11 @@ def _candidates(state: State, period: int) -> Iterator[PendingRequest]:
     if len(heads) > 2 * SCAN_MAX:
         others = np.roll(heads[SCAN_MAX:], -period * SCAN_MAX % (len(heads) - SCAN_MAX))
         heads = np.concatenate([heads[:SCAN_MAX], np.sort(others[:SCAN_MAX])])
-    recent = _granted_after(state, state.now_ms - ageing_ms)
+    recent = _granted_after(state, state.now_ms - PROGRESS_INTERVALS * ageing_ms)
     for request_id in work.counted(heads.tolist(), 10 + len(recent) // 50):
         pending = queue.requests[request_id]
-        if not overtaking.ahead_in_line(state, pending, recent).any():
+        ahead = recent[overtaking.ahead_in_line(state, pending, recent)]
+        if not overtaking.started_later(state, pending, ahead).any():
             yield pending
 
 
