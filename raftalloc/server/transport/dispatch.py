@@ -45,6 +45,7 @@ from raftalloc.server.rpc import (
     parse_message,
 )
 from raftalloc.server.status import LEADER
+from raftalloc.server.transport.admission import ACTIVE_MAX, Admission
 from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 from raftalloc.server.transport.turnstile import Turnstile
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
     from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.servicers.historical import HistoricalReads
-    from raftalloc.server.transport.admission import Admission
     from raftalloc.server.transport.forward import Forwarder
     from raftalloc.server.transport.interceptors import CallInterceptor
     from raftalloc.server.transport.long_polls import LongPolls
@@ -65,6 +65,8 @@ if TYPE_CHECKING:
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
+MESSAGES_PER_ITERATION: Final = 2 * ACTIVE_MAX
+"""Reading must outpace `Admission`. Otherwise calls queue in arrival order, before their priority is known."""
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 
@@ -113,6 +115,7 @@ class Dispatcher:
         self.bulk_turns = bulk_turns
         self.long_polls = long_polls
         self.turnstile = Turnstile()
+        self.message_turnstile = Turnstile(MESSAGES_PER_ITERATION)
         self._closed_reason = closed_reason
         self._closing = False
 

@@ -141,7 +141,7 @@ class CallStream:
                 message = parse_message(MultiplexRequest, data)
                 if message.ping and not self._is_writing:
                     self._spawn(self._send(MultiplexResponse()))
-                await self._dispatcher.turnstile.wait()
+                await self._dispatcher.message_turnstile.wait()
                 self._receive(message)
                 while self._is_full:
                     self._has_room.clear()

@@ -10,10 +10,11 @@ PER_ITERATION: Final = 16
 
 
 class Turnstile:
-    """Lets `PER_ITERATION` tasks through per iteration, in arrival order."""
+    """Lets a fixed number of tasks through per iteration, in arrival order."""
 
-    def __init__(self) -> None:
-        self._free = PER_ITERATION
+    def __init__(self, per_iteration: int = PER_ITERATION) -> None:
+        self._per_iteration = per_iteration
+        self._free = per_iteration
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def wait(self) -> None:
@@ -26,7 +27,7 @@ class Turnstile:
         await self._waiting[-1]
 
     def _refill(self) -> None:
-        self._free = PER_ITERATION
+        self._free = self._per_iteration
         while self._free and self._waiting:
             turn = self._waiting.popleft()
             if not turn.done():

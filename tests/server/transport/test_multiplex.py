@@ -26,6 +26,7 @@ from raftalloc.errors import (
 )
 from raftalloc.server.rpc import BULK_BYTES_MIN, Call
 from raftalloc.server.transport import multiplex as server_side
+from raftalloc.server.transport.admission import ACTIVE_MAX
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.service.leader import bulk_turns
 from raftalloc.service.leader.backlog import QUEUE_SHARES
@@ -180,6 +181,31 @@ def test_shed_calls_share_a_write_and_delay_no_other_result(serve, monkeypatch, 
     serve(scenario)
 
 
+def test_messages_are_read_faster_than_writes_are_admitted(serve):
+    """Otherwise an urgent call would wait behind unread messages of any priority."""
+
+    async def scenario(served):
+        read = []
+
+        async def discard(_data):
+            pass
+
+        async def messages():
+            yield message(allocate(1))
+            read.append(True)
+
+        dispatcher = served.replica.dispatcher
+        streams = [server_side.CallStream(dispatcher, Call(), discard) for _ in range(200)]
+        serving = asyncio.gather(*(each.serve(messages(), MESSAGE_BYTES) for each in streams))
+        while not read:  # noqa: ASYNC110 - checks after each event loop iteration
+            await asyncio.sleep(0)
+        read_at_once = len(read)
+        await serving
+        assert ACTIVE_MAX < read_at_once < len(streams)
+
+    serve(scenario)
+
+
 def test_capacity_rejections_and_shed_calls_with_short_timeouts_are_not_delayed(serve, monkeypatch):
     monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
     monkeypatch.setattr(server_side, "SHED_REPLY_DELAY_SECONDS", 600)
@@ -208,6 +234,7 @@ def test_capacity_rejections_and_shed_calls_with_short_timeouts_are_not_delayed(
     serve(scenario)
 
 
+@pytest.mark.slow
 def test_many_calls_are_split_into_legal_messages_and_overtake_a_slow_one(serve):
     async def scenario(served):
         transport = await served.connect()
@@ -228,6 +255,7 @@ def test_many_calls_are_split_into_legal_messages_and_overtake_a_slow_one(serve)
     serve(scenario)
 
 
+@pytest.mark.slow
 def test_oversized_request_or_response_fails_alone(serve, monkeypatch):
     async def scenario(served):
         transport = await served.connect()
@@ -244,6 +272,7 @@ def test_oversized_request_or_response_fails_alone(serve, monkeypatch):
     serve(scenario)
 
 
+@pytest.mark.slow
 def test_cancellation_and_deadlines_end_only_their_call(serve):
     async def scenario(served):
         transport = await served.connect()
