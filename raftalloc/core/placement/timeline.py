@@ -110,19 +110,25 @@ def _kind_releases(state: State, rows: Column, times: Column) -> Changes:
     """Return one change per allocation and resource kind."""
     columns = state.allocations.table.columns
     # An allocation's parts fill the first `kind_count` positions of its row.
-    is_freed = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
+    kind_counts = columns["kind_count"][rows]
+    width = kind_counts.max(initial=0)
+    is_freed = np.arange(width)[:, None] < kind_counts  # (positions, rows)
     # A migration's replacement does not free the provider capacity that it shares with its original.
     for index in work.counted(columns["replaces"][rows].nonzero()[0].tolist(), 15):
         parts = state.allocations.parts(rows[index])
         supplied = state.supplied_parts(rows[index])
-        is_freed[index, : len(parts)] = [part in supplied for part in parts]
-    indexes, positions = is_freed.nonzero()
-    cells = (rows[indexes], positions)
+        is_freed[: len(parts), index] = [part in supplied for part in parts]
+    cells = np.flatnonzero(is_freed)
+
+    def freed(column: Column) -> Column:
+        # Several times faster than indexing by row and position.
+        return column.T[:width].take(rows, axis=1).take(cells).astype(np.int64)
+
     return Changes(
-        rows=columns["suppliers"][cells].astype(np.int64),
-        slots=columns["kinds"][cells].astype(np.int64),
-        times=times[indexes],
-        amounts=columns["amounts"][cells].astype(np.int64),
+        rows=freed(columns["suppliers"]),
+        slots=freed(columns["kinds"]),
+        times=times.take(cells, mode="wrap"),
+        amounts=freed(columns["amounts"]),
     )
 
 
@@ -503,6 +509,8 @@ class ReleaseSchedule:
         self.state = state
         ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
         rows = np.flatnonzero(ends < FOREVER_MS)
+        # Sorting the allocations first leaves the second sort only a few ordered runs to merge.
+        rows = rows[np.argsort(ends[rows], kind="stable")]
         changes = releases_of(state, rows, ends[rows])
         work.spend(len(rows) // 8)
         self._changes = changes.select(np.argsort(changes.times, kind="stable"))

@@ -204,6 +204,9 @@ def _unplanned_ahead(
             and not overdue.must_wait_for_turn(state, head, new_starts, queued)
         ):
             yield head
+    leaves_queue = queued.count == 1 and queued.request_id in state.queue.requests
+    if new_starts or leaves_queue:
+        return  # The plans or the queue are about to change, which would outdate a cached result.
     # With backfill off, any release can outdate a hold, so the result cannot be cached.
     if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
         _cache_all_planned(state, key)
