@@ -81,6 +81,7 @@ class Generators:
             part = Tally(**await child.call("collect"))
             total.calls += part.calls
             total.queued_grants += part.queued_grants
+            total.lost_tasks += part.lost_tasks
             total.connections += part.connections
             total.grant_seconds += part.grant_seconds
             total.errors.update(part.errors)

@@ -24,6 +24,8 @@ class Tally:
 
     calls: int = 0
     queued_grants: int = 0
+    lost_tasks: int = 0
+    """Requests and allocations of the busy workload that expired. Counted from the start."""
     connections: int = 0
     """Counted from the start, like `errors`."""
     grant_seconds: list[float] = field(default_factory=list)

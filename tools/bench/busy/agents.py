@@ -65,7 +65,7 @@ class Agent:
         self._follow_id = 0
 
     async def work(self, tally: Tally) -> None:
-        """Run tasks until cancelled. A lost lease fails the release, and so the benchmark."""
+        """Run tasks until cancelled."""
         opening = allocator_pb2.OpenSessionRequest()
         opened = await self._call(
             "Allocator/OpenSession", opening, allocator_pb2.OpenSessionResponse
@@ -83,6 +83,10 @@ class Agent:
             response = await self._allocate(task.request)
         while True:
             held, is_followed = await self._await_grant(response, task.request.agent_id, tally)
+            if held is None:
+                tally.lost_tasks += 1
+                response = await self._allocate(task.request)
+                continue
             tally.calls += 1
             renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
             await BEGIN.wait()
@@ -91,7 +95,7 @@ class Agent:
             if self._keeps_queue_full:
                 response = await self._allocate(task.request)
             renewals.cancel()
-            await self._write("Release", build_release_request(held))
+            await self._release(held, tally)
             if not self._keeps_queue_full:
                 response = await self._allocate(task.request)
 
@@ -147,10 +151,18 @@ class Agent:
         assert not response.HasField("rejected"), response.rejected.message
         return response
 
+    async def _release(self, held: types_pb2.Allocation, tally: Tally) -> None:
+        try:
+            await self._write("Release", build_release_request(held))
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
+                raise
+            tally.lost_tasks += 1
+
     async def _await_grant(
         self, response: allocator_pb2.AllocateResponse, agent_id: str, tally: Tally
-    ) -> tuple[types_pb2.Allocation, bool]:
-        """Return the allocation, and whether the open `Follow` call covers it."""
+    ) -> tuple[types_pb2.Allocation | None, bool]:
+        """Return the allocation unless the request expired, and whether the open `Follow` call covers it."""
         if response.HasField("granted"):
             return response.granted.allocations[0], bool(response.follow_id)
         request_id = response.queued.request_id
@@ -166,7 +178,8 @@ class Agent:
             seconds=_LONG_POLL_SECONDS,
         )
         renewals.cancel()
-        assert granted.allocations, "a pending request lost its lease"
+        if not granted.allocations:
+            return None, False
         tally.queued_grants += 1
         return granted.allocations[0], bool(granted.follow_id)
 

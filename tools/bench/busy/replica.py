@@ -144,7 +144,7 @@ async def _observe(
         critical_seconds = await _probe(manager, seconds)
         tally = await generators.collect()
         after = read_clocks()
-        lost_leases = int(short_lease.lost is not None)
+        lost_leases = tally.lost_tasks + (short_lease.lost is not None)
 
     elapsed, leader_seconds, generator_seconds = (b - a for a, b in zip(before, after, strict=True))
     grants = tally.calls
