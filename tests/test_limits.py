@@ -150,6 +150,7 @@ def test_too_deep_tree_is_rejected(tmp_path):
         load_quotas(tmp_path, "[limits.teams.t0]\n" + "".join(levels))
 
 
+@pytest.mark.slow
 def test_configuration_sets_quotas_only_on_the_first_start(tmp_path, run):
     async def limits_after_start(text: str, *, change: bool) -> dict[str, int]:
         path = tmp_path / "cluster.toml"

@@ -8,6 +8,8 @@ import sys
 import weakref
 from contextlib import suppress
 
+import pytest
+
 from raftalloc.core.state.root import State
 from raftalloc.memory import evict_library_pages, gc_paused, keep_freed_memory, refreeze_gc
 from tools.bench.profiling.machine import resident_mb
@@ -50,6 +52,7 @@ def test_gc_resumes_after_an_error():
     assert gc.isenabled()
 
 
+@pytest.mark.slow
 def test_refreeze_collects_a_replaced_state():
     state = State()
     fleet = weakref.ref(state.fleet)
@@ -82,6 +85,7 @@ print(peak / sys.getallocatedblocks())
 """
 
 
+@pytest.mark.slow
 def test_paced_collection_bounds_old_cyclic_garbage():
     peak_to_live = float(subprocess.check_output([sys.executable, "-c", PACED_PROGRAM]))
     assert 1.5 < peak_to_live < 4

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import tomllib
 
+import pytest
+
 from raftalloc.cli.registry import load_all
 from scripts.reference import ROOT
 from scripts.reference.pages import walk_commands
@@ -62,6 +64,7 @@ def test_client_has_the_same_version_and_extras():
     assert CLIENT["optional-dependencies"].items() <= PROJECT["optional-dependencies"].items()
 
 
+@pytest.mark.slow
 def test_client_files_need_nothing_of_the_server(tmp_path):
     for pattern in (ROOT / "client/sources.txt").read_text(encoding="utf-8").split():
         for path in ROOT.glob(pattern):

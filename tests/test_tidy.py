@@ -152,6 +152,7 @@ def _project_files() -> list[Path]:
     return [path for path in paths if path.is_file() and generated not in path.parents]
 
 
+@pytest.mark.slow
 def test_no_swallowed_exceptions_or_assertions_with_effects():
     def rules(tree):
         yield from exceptions_are_not_swallowed(tree)
@@ -173,11 +174,13 @@ def test_tools_do_not_import_tests():
     assert [p for p in _modules(ROOT / "tools") if imports.search(p.read_text("utf-8"))] == []
 
 
+@pytest.mark.slow
 def test_no_unfinished_work_markers():
     markers = re.compile(r"\bTODO\b|\bFIXME\b|\bXXX\b|\bHACK\b")
     assert _lines_that_match(markers) == []
 
 
+@pytest.mark.slow
 def test_no_private_paths_or_host_names():
     private = re.compile(
         r"(?<![\w.$}*])/(?:home|root|Users|work)/|(?<=[\w.-])\.(?:corp|internal|lan)\b"

@@ -137,6 +137,7 @@ def test_unknown_node_registers_again(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_agent_survives_an_outage_and_logs_it_once(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -116,6 +116,7 @@ def test_damaged_connection_is_an_error_and_not_a_private_allocator(content):
     assert find_client_tls(["other.invalid:7001"]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_commands_but_not_down_find_a_cluster_from_any_directory(tmp_path, raftalloc):
     directory = str(tmp_path / "team" / "local")

@@ -16,6 +16,7 @@ from raftalloc.cli import connection, discovery, output
 from raftalloc.cli.output import EXIT_MEANINGS, Exit
 
 
+@pytest.mark.slow
 def test_simple_commands_skip_heavy_imports():
     """Importing these libraries takes longer than a call to the cluster."""
     code = (

@@ -21,6 +21,7 @@ def test_consecutive_calls_return_different_ports():
     assert len({*free_ports(5), *free_ports(5)}) == 10
 
 
+@pytest.mark.slow
 def test_processes_that_search_from_the_same_port_get_different_ports():
     program = (
         "import os, sys; os.getpid = lambda: 1;"

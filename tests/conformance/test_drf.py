@@ -189,6 +189,7 @@ def counts_of(tasks: dict[str, Task]) -> dict[str, int]:
     return {name: granted.count(name) for name in tasks}
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(tasks_of, tasks_of, tasks_of, tasks_of)
 def test_drf_misreporting_demand_gains_nothing(actual, reported, other, third):

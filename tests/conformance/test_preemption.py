@@ -111,6 +111,7 @@ def test_nomad_example_selects_the_same_victim(harness):
     assert [e.allocation_id for e in harness.last_events(Preempting)] == [1]
 
 
+@pytest.mark.slow
 def test_kueue_a_victim_never_evicts_its_preemptor(harness):
     nodes(harness, "n1", cpu=4000)
     harness.submit_at(

@@ -194,6 +194,7 @@ def test_kueue_available_charges_respect_borrowing_limits(rules, steps):
     assert UNSET not in pair.lending.load
 
 
+@pytest.mark.slow
 @settings(max_examples=campaign(short=80, long=200), deadline=None)
 @given(st.lists(st.tuples(AMOUNT, AMOUNT, AMOUNT), min_size=7, max_size=7), st.integers(0, 6))
 def test_kueue_available_amount_is_exact(rules, row):

@@ -96,12 +96,14 @@ def test_kueue_double_weight_borrows_twice_as_much():
     assert three_teams(running, a=2000).victims("a", 2) == {"b": [1, 1]}
 
 
+@pytest.mark.slow
 def test_kueue_zero_weight_keeps_only_nominal_quota():
     running = {"a": (1,) * 3, "b": (1,) * 6}
     assert three_teams(running, b=0).victims("a", 3) == {"b": [1, 1, 1]}
     assert three_teams(running, b=0).victims("a", 4) == {}
 
 
+@pytest.mark.slow
 def test_kueue_hierarchical_reclaim():
     """Start order stands in for the five priorities in Kueue's test."""
     harness = Cohort(
@@ -145,22 +147,26 @@ def final_usage(
     return held
 
 
+@pytest.mark.slow
 def test_yunikorn_reclaim_stops_at_nominal_quota():
     harness = Cohort(team("a", 5), team("b", 5), running={"a": (1,) * 10, "b": (1,) * 2}, cpu=2)
     assert final_usage(harness, {"b": 8}) == {"a": 7, "b": 5}
 
 
+@pytest.mark.slow
 def test_yunikorn_fair_reclaim_splits_the_surplus():
     harness = Cohort(team("a", 5), team("b", 5), running={"a": (1,) * 10, "b": (1,) * 2}, cpu=2)
     assert final_usage(harness, {"b": 8}, commands.RECLAIM_FAIR) == {"a": 6, "b": 6}
 
 
+@pytest.mark.slow
 def test_yunikorn_protected_allocations_are_not_reclaimed():
     running = {"a": (1,) * 8, "b": (1,) * 8}
     harness = Cohort(*(team(name, 3) for name in "abc"), running=running, cpu=7, protected="b")
     assert final_usage(harness, {"c": 3}) == {"a": 5, "b": 8, "c": 3}
 
 
+@pytest.mark.slow
 def test_yunikorn_nominal_quota_is_reclaimed_at_any_priority():
     """In YuniKorn a queue cannot reclaim from one of higher priority, which gives 6 / 12 / 0."""
     harness = Cohort(*(team(name, 6) for name in "abc"), running={"b": (1,) * 18})
@@ -168,6 +174,7 @@ def test_yunikorn_nominal_quota_is_reclaimed_at_any_priority():
     assert final_usage(harness, {"a": 6}) == {"a": 6, "b": 6, "c": 6}
 
 
+@pytest.mark.slow
 def test_yunikorn_reclaims_from_both_borrowers():
     tenants = {"a": (1,) * 15, "b": (1,) * 15}
     harness = Cohort(*(team(name, 10) for name in ("a", "b", "system")), running=tenants)

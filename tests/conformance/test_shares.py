@@ -109,6 +109,7 @@ def two_rounds(capacity: int, requested: list[int]) -> list[Fraction]:
     return [top if each > part else Fraction(each) for each in requested]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "published"),
     [

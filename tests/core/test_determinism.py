@@ -84,6 +84,7 @@ def test_snapshot_plus_log_tail_equals_the_whole_log(log):
         assert entries.encode_state(follower) == entries.encode_state(states[-1])
 
 
+@pytest.mark.slow
 def test_renaming_nodes_changes_no_decision(log):
     renamed = [packed.replace(b"\xa2n1", b"\xa2x1").replace(b"\xa2n2", b"\xa2a9") for packed in log]
     state, other = State.genesis(), State.genesis()

@@ -130,6 +130,7 @@ class TestWaiting:
             task.cancel()
             await asyncio.wait([task])
 
+    @pytest.mark.slow
     def test_waiter_renews(self, manager):
         async def scenario(other):
             async with self.waiter(other, 1):
@@ -153,6 +154,7 @@ class TestWaiting:
 
 
 class TestLoss:
+    @pytest.mark.slow
     def test_preemption_cancels_the_block_and_raises(self, run, manager, embedded):
         async def scenario():
             async with embedded() as other:
@@ -166,6 +168,7 @@ class TestLoss:
 
         run(scenario())
 
+    @pytest.mark.slow
     def test_outside_cancellation_is_not_swallowed(self, run, manager, embedded):
         async def hold(other):
             async with other.acquire(cpu=4, agent_id="a", cancel_on_loss=True) as held:
@@ -183,6 +186,7 @@ class TestLoss:
 
         run(scenario())
 
+    @pytest.mark.slow
     def test_block_that_ends_on_notice_does_not_raise(self, run, manager, embedded):
         async def scenario():
             notices = asyncio.Queue()
@@ -195,6 +199,7 @@ class TestLoss:
 
         run(scenario())
 
+    @pytest.mark.slow
     def test_blocking_callback_may_call_the_manager(self, manager):
         released = queue.Queue()
         with manager.acquire(

@@ -1,6 +1,10 @@
 """An allocation's limiter obeys the limit named after its provider node."""
 
+import pytest
+
 from raftalloc import ResourceRequest, SyncResourceManager
+
+pytestmark = pytest.mark.slow
 
 
 def test_plain_api_quota_draws_from_the_limit_of_its_provider(tmp_path):

@@ -13,6 +13,7 @@ async def refusal(limiter, **call):
     return caught.value
 
 
+@pytest.mark.slow
 def test_budgets_refuse_calls(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -44,6 +44,7 @@ def test_built_in_names_and_their_misspellings_are_not(name):
     assert not is_custom_kind(name)
 
 
+@pytest.mark.slow
 def test_capacity_and_quota_limit_custom_kinds(manager):
     held = manager.acquire(browser=3, matlab=1, agent_id="crawler_1")
     assert held.suppliers == {"browser": "box", "matlab": "licences"}

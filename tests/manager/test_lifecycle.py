@@ -80,6 +80,7 @@ def test_warns_beside_a_running_local_cluster(caplog, is_running):
         assert ("private embedded allocator" in caplog.text) == is_running
 
 
+@pytest.mark.slow
 def test_warns_beside_an_embedded_program_in_another_directory(tmp_path):
     program = "from raftalloc import *; SyncResourceManager().start_resource_tracking()"
     (tmp_path / "other").mkdir()

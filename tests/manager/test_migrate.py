@@ -132,6 +132,7 @@ def test_what_if_predicts_a_migration(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_migration_continues_after_a_restart(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -66,6 +66,7 @@ def test_leased_handle_follows_a_migration_and_keeps_both_leases(run, make):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_handle_follows_without_a_call_to_wait_moved(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -89,6 +89,7 @@ def serve(run, free_ports):
     return lambda scenario: run(main(scenario))
 
 
+@pytest.mark.slow
 def test_later_grants_are_followed_without_a_message(serve, messages):
     async def scenario(served):
         manager = await served.connect()
@@ -182,6 +183,7 @@ def test_call_ends_once_nothing_is_held(serve, monkeypatch):
     serve(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["limits.watchers", "--watchers"])
 def test_reached_limit_is_named_and_clients_fall_back(serve, caplog, limit):
     async def scenario(served):
@@ -232,6 +234,7 @@ class BlackHole(LossyProxy):
                 writer.write(chunk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_notice_arrives_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch, is_waiting
@@ -254,6 +257,7 @@ def test_notice_arrives_after_the_connection_dies_silently(
     serve(scenario)
 
 
+@pytest.mark.slow
 def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch
 ):

@@ -99,6 +99,7 @@ def test_release_during_the_grace_period_is_not_a_loss(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_renewals_report_preemption_and_its_cancellation(run, embedded):
     async def scenario():
         async with embedded() as manager, preempting(manager, grace=30):
@@ -114,6 +115,7 @@ def test_renewals_report_preemption_and_its_cancellation(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_leased_victim_learns_the_reason_without_waiting(run, embedded):
     async def scenario():
         async with embedded() as manager, preempting(manager, grace=1):
@@ -127,6 +129,7 @@ def test_leased_victim_learns_the_reason_without_waiting(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_array_reports_its_first_victim(run, embedded):
     async def scenario():
         async with embedded() as manager, preempting(manager, grace=1):
@@ -162,6 +165,7 @@ def test_end_of_duration_is_reported_without_a_lease(run, make):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_loss_of_a_replacement_reports_its_reason(run, embedded):
     async def scenario():
         async with embedded() as manager, preempting(manager, grace=0):
@@ -191,6 +195,7 @@ def test_late_release_reports_the_end_reason(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_sync_manager_reports_preemption(embedded):
     with embedded().sync as manager:
         manager.register_node("victims-1", {"cpu": 4}, attributes={"for": "victims"})

@@ -192,6 +192,7 @@ def test_endpoints_must_be_a_list(run):
         run(ResourceManager(endpoints="127.0.0.1:7001").initialize())
 
 
+@pytest.mark.slow
 def test_initialize_fails_when_no_replica_responds(run, free_ports):
     async def scenario():
         endpoints = [f"127.0.0.1:{port}" for port in free_ports(3)]

@@ -91,6 +91,7 @@ def test_preemptor_starts_when_its_victim_releases(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_timeout_says_what_overtook_the_request(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -227,6 +227,7 @@ def test_allocation_admits_its_rate_until_released(manager, name, kind):
     assert ended.value.code == "ALREADY_ENDED"
 
 
+@pytest.mark.slow
 def test_waiter_fails_when_the_cluster_ends_the_allocation(manager, name):
     manager.register_node(name, {"api_quota.brief": 600}, provider=True)
     request = ResourceRequest(agent_id="a", resources={"api_quota.brief": 1}, duration=1)

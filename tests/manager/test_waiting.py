@@ -31,6 +31,7 @@ def test_request_waits_for_its_grant(run, make):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_timed_out_request_is_rejected_and_leaves_the_queue(run, make):
     async def scenario():
         async with make() as manager:

@@ -55,6 +55,7 @@ def test_search_finds_nested_and_dynamic_imports(tmp_path: Path):
         assert imports_of(path) & set(UNSAFE)
 
 
+@pytest.mark.slow
 def test_running_cluster_sends_only_frames_and_never_pickles(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):

@@ -75,6 +75,7 @@ def test_single_replica_applies_its_whole_log_at_startup(tmp_path: Path, run_vir
     run_virtual(scenario())
 
 
+@pytest.mark.slow
 def test_restarted_cluster_recovers_its_log(tmp_path: Path, run: Run):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3)

@@ -63,6 +63,7 @@ async def allocate(transport):
     return allocation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invalidate", [Cluster.expire, Cluster.revoke])
 def test_idle_clients_and_forwarders_survive_renewal(on_cluster, monkeypatch, invalidate):
     # Without the periodic checks, every channel finds out through a denied call.
@@ -95,6 +96,7 @@ def test_idle_clients_and_forwarders_survive_renewal(on_cluster, monkeypatch, in
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invalidate", [Cluster.expire, Cluster.revoke])
 def test_watch_and_batch_stream_resume_without_a_gap(on_cluster, invalidate):
     async def scenario(cluster):
@@ -120,6 +122,7 @@ def test_watch_and_batch_stream_resume_without_a_gap(on_cluster, invalidate):
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_replicas_stop_using_the_old_certificate_before_it_ends(on_cluster, monkeypatch):
     async def scenario(cluster):
         lost = []
@@ -142,6 +145,7 @@ def test_replicas_stop_using_the_old_certificate_before_it_ends(on_cluster, monk
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_expired_client_certificate_is_denied_until_renewed(on_cluster, monkeypatch):
     async def scenario(cluster):
         cluster.renew("n?")
@@ -158,6 +162,7 @@ def test_expired_client_certificate_is_denied_until_renewed(on_cluster, monkeypa
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_expired_follower_reports_its_own_certificate(on_cluster):
     async def scenario(cluster):
         follower = cluster.follower()
@@ -177,6 +182,7 @@ def test_expired_follower_reports_its_own_certificate(on_cluster):
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_follower_reports_the_old_expiry_until_the_leader_trusts_its_renewal(
     on_cluster, monkeypatch
 ):
@@ -198,6 +204,7 @@ def test_follower_reports_the_old_expiry_until_the_leader_trusts_its_renewal(
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_revoked_forwarder_is_not_reported_as_a_token_callers_fault(on_cluster):
     async def scenario(cluster):
         follower = cluster.follower()
@@ -218,6 +225,7 @@ def test_revoked_forwarder_is_not_reported_as_a_token_callers_fault(on_cluster):
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_client_waits_for_usable_files_and_follows_a_symlink_swap(
     on_cluster, tmp_path, monkeypatch
 ):

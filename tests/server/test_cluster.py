@@ -205,6 +205,7 @@ def test_forwarded_stream_keeps_its_order(tmp_path, run, free_ports):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_failover_loses_no_allocation(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -233,6 +234,7 @@ def test_failover_loses_no_allocation(tmp_path, run, free_ports):
     run(scenario(), timeout=60)
 
 
+@pytest.mark.slow
 def test_migration_ends_by_its_deadline_under_the_next_leader(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -281,6 +283,7 @@ async def status_at(member: Member, index: int) -> admin_pb2.StatusResponse:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_leadership_is_transferred_on_request(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -297,6 +300,7 @@ def test_leadership_is_transferred_on_request(tmp_path, run, free_ports):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_shutdown_ends_watches_with_a_retryable_error(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -315,6 +319,7 @@ def test_shutdown_ends_watches_with_a_retryable_error(tmp_path, run, free_ports)
     run(scenario())
 
 
+@pytest.mark.slow
 def test_oversized_malformed_and_unknown_calls_are_rejected(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -336,6 +341,7 @@ def test_oversized_malformed_and_unknown_calls_are_rejected(tmp_path, run, free_
     run(scenario())
 
 
+@pytest.mark.slow
 def test_health_and_reflection_cover_every_service(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -366,6 +372,7 @@ async def reflect(channel: grpc.aio.Channel, symbol: str) -> str:
     raise AssertionError("reflection returned no response")
 
 
+@pytest.mark.slow
 def test_follower_sends_a_watch_from_far_ahead_to_the_leader(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -381,6 +388,7 @@ def test_follower_sends_a_watch_from_far_ahead_to_the_leader(tmp_path, run, free
     run(scenario())
 
 
+@pytest.mark.slow
 def test_idle_client_may_send_keepalive_pings(tmp_path, run, free_ports, monkeypatch):
     monkeypatch.setattr("raftalloc.server.transport.grpc_server.PING_INTERVAL_MS_MIN", 10)
 

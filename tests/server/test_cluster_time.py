@@ -67,6 +67,7 @@ def test_45_days_are_caught_up(run, tmp_path, is_stopped):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_idle_replica_catches_up_and_warns_when_it_is_ahead(run, tmp_path):
     async def scenario():
         async with opened(tmp_path, clock) as (client, _):

@@ -73,6 +73,7 @@ def test_lone_replica_with_damaged_events_backs_up_its_state(run, tmp_path):
         assert 10 < restored.first_event < 300 < restored.index
 
 
+@pytest.mark.slow
 def test_damaged_snapshot_is_reported_until_it_is_replaced(run, tmp_path):
     async def scenario():
         async with replica(tmp_path) as client:
@@ -85,6 +86,7 @@ def test_damaged_snapshot_is_reported_until_it_is_replaced(run, tmp_path):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_damaged_rollups_are_rebuilt_after_a_key_rotation(run, tmp_path):
     async def scenario():
         async with replica(data, config=config) as client:

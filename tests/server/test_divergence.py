@@ -13,6 +13,8 @@ from tests.server.support.calls import allocate_request, call_rpc, register
 from tests.server.support.cluster import running_cluster
 from tools.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def test_diverged_leader_steps_down_permanently(run, tmp_path, free_ports):
     async def scenario():

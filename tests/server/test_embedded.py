@@ -106,6 +106,7 @@ def test_retry_replays_the_outcome_even_after_release(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_pending_request_is_explained_listed_and_cancelled(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -224,6 +225,7 @@ def test_node_lifecycle(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_measurements_are_reported_for_nodes_and_rejected_for_providers(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -254,6 +256,7 @@ def test_measurements_are_reported_for_nodes_and_rejected_for_providers(tmp_path
     run(scenario())
 
 
+@pytest.mark.slow
 def test_nodes_are_listed_by_page(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -387,6 +390,7 @@ def test_utilization_covers_the_fleet(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_read_watch_and_history_agree(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -476,6 +480,7 @@ def test_grants_survive_a_restart(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_data_directory_is_locked_while_open(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path):

@@ -127,6 +127,7 @@ def test_new_encrypted_directory_shows_no_name(plain, encrypted):
     assert json.loads((encrypted / "identity.json").read_text())["format"] == 2
 
 
+@pytest.mark.slow
 def test_restart_with_a_new_key_leaves_no_plaintext_and_no_need_for_the_old_key(plain, run):
     mark_stopped(SystemDisk(), str(plain), index=10_000, reason=f"KeyError: {AGENT}")
     unfinished = f"archive/{next(plain.glob('archive/*')).name}.tmp".replace("local.0", "local.1")
@@ -143,6 +144,7 @@ def test_restart_with_a_new_key_leaves_no_plaintext_and_no_need_for_the_old_key(
     assert read_stopped_index(SystemDisk(), str(plain)) == 10_000
 
 
+@pytest.mark.slow
 def test_manager_reads_history_and_past_states_after_a_rotation(encrypted, monkeypatch):
     monkeypatch.setenv("RAFTALLOC_ENCRYPTION_KEY_ENV", "RAFTALLOC_ENCRYPTION_KEYS")
     monkeypatch.setenv("RAFTALLOC_ENCRYPTION_KEYS", joined(SECOND, FIRST).export())

@@ -155,6 +155,7 @@ def test_shed_calls_are_freed_without_the_garbage_collector(tmp_path, run, free_
     run(scenario())
 
 
+@pytest.mark.slow
 def test_burst_of_batches_is_parsed_over_several_loop_iterations(tmp_path, run, monkeypatch):
     events, parse = [], batch_request.parse_columnar
     monkeypatch.setattr(

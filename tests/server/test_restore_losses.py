@@ -18,6 +18,8 @@ from tests.server.support.restore import restore_embedded
 from tests.server.support.workers import forked_workers  # noqa: F401 - autouse
 from tools.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def archiving(root, name, hours_later=0):
     config = embedded_config(root / name, {"RAFTALLOC_STORAGE_ARCHIVE_DIR": str(root / "archive")})

@@ -40,6 +40,7 @@ def supports_only_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "RULES_VERSION", root.GENESIS_RULES)
 
 
+@pytest.mark.slow
 def test_rules_are_raised_only_after_every_replica_reports_support(
     run: Run, tmp_path: Path, free_ports: Callable[[int], list[int]], starts_on_rules_1: None
 ):

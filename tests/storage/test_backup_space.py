@@ -54,6 +54,7 @@ def test_backup_is_renamed_where_hard_links_are_unsupported(tmp_path, monkeypatc
     assert list(read_backup(path)) == [("state", b"state")]
 
 
+@pytest.mark.slow
 def test_full_volume_loses_its_oldest_backups_only(volume):
     (volume / "0-notes.backup").write_text("not a backup")
     write(volume / "0.other", b"another cluster")

@@ -61,6 +61,7 @@ def test_a_full_store_stays_near_its_limit(store, run):
         assert on_disk < 1.3 * LIMIT_BYTES
 
 
+@pytest.mark.slow
 def test_a_lower_limit_frees_the_space_and_keeps_the_blocks_that_fit(store, run):
     run(fill(store))
     limit = LIMIT_BYTES // 2

@@ -38,6 +38,7 @@ def test_the_blocking_manager_carries_the_trace_to_its_thread(tmp_path, receiver
     run(until(lambda: receiver.paths("blocking", "raftalloc.apply")))
 
 
+@pytest.mark.slow
 def test_renewals_do_not_extend_the_trace_that_acquired(tmp_path, receiver, span, run):
     async def scenario():
         async with ResourceManager(data_dir=str(tmp_path)) as manager:

@@ -99,6 +99,7 @@ def test_a_missing_extra_is_named(port):
     assert "pip install 'raftalloc[otel]'" in execute(program, **endpoint(port)).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "start"), [("grpc", grpc_receiver), ("http/protobuf", http_receiver)]
 )
@@ -113,6 +114,7 @@ def test_the_last_spans_are_sent_at_exit(protocol, start):
     assert [span.resource["service.name"] for span in receiver.find("last")] == ["analyzer"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
 def test_exit_does_not_wait_for_a_collector_that_is_down(port, protocol):
     variables = endpoint(port) | SLOW_EXPORT | {"OTEL_EXPORTER_OTLP_PROTOCOL": protocol}

@@ -15,6 +15,7 @@ def test_price_spellings_are_parsed(price, picos):
     assert parse_price(price, field="x") == picos
 
 
+@pytest.mark.slow
 def test_report_applies_each_rate_or_warns(run, tmp_path):
     async def scenario():
         async with ResourceManager(data_dir=tmp_path) as manager:

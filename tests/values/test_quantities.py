@@ -131,6 +131,7 @@ def test_invalid_kind_error_is_short_and_printable(kind: Any) -> None:
     assert str(caught.value).isprintable()
 
 
+@pytest.mark.slow
 def test_request_names_between_one_and_eight_kinds() -> None:
     with pytest.raises(InvalidRequest, match="empty"):
         parse_resources({})

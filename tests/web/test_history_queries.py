@@ -40,6 +40,7 @@ def test_tenant_sees_its_own_balance_of_an_ancestors_workflow_budget_and_nothing
     run(scenario)
 
 
+@pytest.mark.slow
 def test_tenants_that_share_a_workflow_name_see_only_their_own_part(monkeypatch):
     async def scenario(harness):
         risk, trading = await two_tenants(harness)
@@ -90,6 +91,7 @@ def test_tenants_that_share_a_workflow_name_see_only_their_own_part(monkeypatch)
     run(scenario)
 
 
+@pytest.mark.slow
 def test_token_series_add_up_to_the_totals(monkeypatch):
     monkeypatch.setattr(tokens, "SERIES_MAX", 2)
 

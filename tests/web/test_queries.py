@@ -21,6 +21,7 @@ from raftalloc.web.encoding import encode
 from tests.server.support.embedded import allocate, register, run
 
 
+@pytest.mark.slow
 def test_node_columns_agree_with_messages_and_the_summary_spans_pages(monkeypatch):
     monkeypatch.setattr(fleet, "PAGE_SIZE", 2)
 

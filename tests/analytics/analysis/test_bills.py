@@ -32,6 +32,7 @@ def report(log, by="model", **period):
     )
 
 
+@pytest.mark.slow
 def test_dated_price_leaves_earlier_usage_alone():
     log = RecordedLog(LIMIT, node("n", cpu=1000), allocate(cpu=1000))
     for day in (1, 40, 41):

@@ -201,6 +201,7 @@ def test_only_the_reservation_in_the_way_is_named():
     assert (found.cause, found.nodes) == ("reserved", ["n0"])
 
 
+@pytest.mark.slow
 def test_rejections_are_demand_until_capacity_is_added():
     log = held(nodes(1), allocate(cpu=8000), until=1)
     for hour in range(76):

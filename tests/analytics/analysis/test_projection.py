@@ -84,6 +84,7 @@ def test_the_projection_is_within_a_fifth_of_the_time_that_remained(budgets, spe
         assert end - at == pytest.approx(log.now - at, rel=0.2)
 
 
+@pytest.mark.slow
 def test_a_runaway_loop_is_expected_to_continue_only_while_it_runs():
     log = start({"cost": "1100/month"})
     for hour in range(72):

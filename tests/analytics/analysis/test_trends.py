@@ -41,6 +41,7 @@ def test_a_stuck_queue_has_a_growing_longest_wait_and_no_mean(held, wait, last_h
     assert series(log, 0, 7, Scope(("a",)))["longest_wait"]["peak"] == 0
 
 
+@pytest.mark.slow
 def test_weekends_are_no_change_on_any_day():
     log = RecordedLog(node("n", cpu=100_000), allocate(cpu=20_000))
     for week in range(3):

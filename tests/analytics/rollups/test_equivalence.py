@@ -79,6 +79,7 @@ def walk():
     return log, Reader(fold, fold.now_ms + HOUR_MS)
 
 
+@pytest.mark.slow
 def test_each_step_of_a_series_equals_its_own_total(walk):
     log, reader = walk
     from_ms, until_ms = periods(log)[2]

@@ -204,6 +204,7 @@ def test_retried_batch_keeps_its_idempotency(tmp_path: Path, run: Run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_unsent_call_times_out_as_unavailable(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:

@@ -16,6 +16,8 @@ from tools.support.waiting import until
 if TYPE_CHECKING:
     from tests.conftest import Run
 
+pytestmark = pytest.mark.slow
+
 ALLOCATE = "Allocator/Allocate"
 STATUS = "Admin/Status"
 UTILIZATION = "Usage/Utilization"

@@ -181,6 +181,7 @@ def test_watch_reconnects_any_number_of_times_within_its_timeout(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_watch_fails_after_its_timeout(run: Run, replicas: Any, fail: Callable[..., Any]) -> None:
     async def scenario() -> None:
         async def failing(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -199,6 +200,7 @@ def test_watch_fails_after_its_timeout(run: Run, replicas: Any, fail: Callable[.
     run(scenario())
 
 
+@pytest.mark.slow
 def test_stream_timeout_reports_an_earlier_unknown_outcome(
     run: Run, replicas: Any, fail: Callable[..., Any]
 ) -> None:

@@ -158,6 +158,7 @@ def test_silent_replica_is_skipped_after_the_attempt_timeout(run: Run, replicas:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_timeout_reports_whether_the_call_may_have_been_applied(
     run: Run, replicas: Any, fail: Callable[..., Any]
 ) -> None:

@@ -124,6 +124,7 @@ async def numbered(count: int, *, members: int = 1) -> AsyncIterator[allocator_p
         yield allocator_pb2.AllocateRequest(agent_id=str(number), count=members)
 
 
+@pytest.mark.slow
 def test_stream_responds_in_order(run: Run, replicas: Any) -> None:
     async def scenario() -> None:
         async with replicas(1) as cluster, Client(addresses(cluster)) as client:
@@ -176,6 +177,7 @@ def test_stream_batches_requests_and_bounds_messages_in_flight(run: Run, replica
     run(scenario())
 
 
+@pytest.mark.slow
 def test_older_replica_gets_individual_requests(
     run: Run, replicas: Any, fail: Callable[..., Any]
 ) -> None:

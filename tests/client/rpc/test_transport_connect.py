@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 import grpc
+import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 
 from raftalloc.client.rpc.transport import GrpcTransport
@@ -13,6 +14,8 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 
 if TYPE_CHECKING:
     from tests.conftest import Run
+
+pytestmark = pytest.mark.slow
 
 HANDSHAKE_DELAY_S = 2.1
 """Three round trips of 700 ms, as for a TLS connection over a satellite link."""

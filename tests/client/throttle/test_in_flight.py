@@ -12,6 +12,7 @@ def most_at_once(cluster, duration):
     return max(sum(other <= time < other + duration for other in starts) for time in starts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clients", "tasks", "duration"), [(12, 1, 1), (1, 12, 0.2), (3, 4, 25)])
 def test_slots_stay_busy_and_are_never_exceeded(clients, tasks, duration):
     cluster = Cluster(concurrency=4)
@@ -49,6 +50,7 @@ def test_a_call_for_more_slots_than_exist_is_rejected():
     assert Cluster(concurrency=2).client().acquire(requests=3).result.code == "COST_EXCEEDS_BURST"
 
 
+@pytest.mark.slow
 def test_prepaid_calls_do_not_stop_the_refill():
     cluster = Cluster(tokens="10000/5s")
     client = cluster.client()

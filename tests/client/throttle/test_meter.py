@@ -52,6 +52,7 @@ def total(cluster):
     return spent(cluster.state, "agent")[0]
 
 
+@pytest.mark.slow
 def test_twenty_limiters_spend_the_whole_budget_through_three_outages():
     cluster = budgeted(100_000, fallback_percent=50)
     for _ in range(20):

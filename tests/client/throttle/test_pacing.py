@@ -39,6 +39,7 @@ def test_small_burst_yields_the_rate_in_fair_shares(limiters, tokens, rate, burs
     check_sharing(limiters, tokens, rate, burst, round_trip, seconds=3)
 
 
+@pytest.mark.slow
 def test_burst_of_one_second_takes_at_most_ten_draws_per_second(limiters, tokens):
     cluster = check_sharing(limiters, tokens, 100, 100, 0.002, seconds=15)
     for client in cluster.clients:

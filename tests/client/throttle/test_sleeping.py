@@ -117,6 +117,7 @@ def test_a_refund_or_a_raised_limit_wakes_a_sleeper():
     assert passed(later)
 
 
+@pytest.mark.slow
 def test_a_sleeper_moves_from_its_own_limit_to_the_shared_one():
     cluster = Cluster(requests="2/s")
     cluster.set_limit(requests="6/min", burst={"requests": 1}, agent_id="agent_0")

@@ -344,6 +344,7 @@ def test_small_burst_gets_close_to_the_rate(rate, burst, clients, duration):
     cluster.assert_bound(rate, burst)
 
 
+@pytest.mark.slow
 def test_draws_stay_bounded_however_small_the_burst():
     cluster = Cluster(requests="100000/s", burst={"requests": 1})
     greedy(cluster, 1)

@@ -65,6 +65,7 @@ def test_ended_windows_count_until_they_leave_the_period(fields):
     assert book(harness, **fields).status == DONE
 
 
+@pytest.mark.slow
 def test_cancelled_window_counts_only_while_it_was_open():
     harness = cluster()
     for _ in range(10):

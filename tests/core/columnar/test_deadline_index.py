@@ -11,6 +11,8 @@ from raftalloc.core.columnar import deadline_index as module
 from raftalloc.core.columnar.deadline_index import BLOCK_ROWS, DeadlineIndex
 from raftalloc.core.fastpath.kernel import KERNEL
 
+pytestmark = pytest.mark.slow
+
 rows = st.integers(0, 3).flatmap(
     lambda block: st.integers(block * BLOCK_ROWS, block * BLOCK_ROWS + 2)
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ ROWS = 400
 idents = st.one_of(st.integers(1, 300), st.integers(1, (1 << 62) - 1))
 
 
+@pytest.mark.slow
 @given(st.lists(idents, max_size=ROWS), st.randoms(use_true_random=False))
 def test_lookups_match_after_inserts_removals_and_rehash(toggled_ids, rng):
     column = np.zeros(ROWS, np.int64)

@@ -43,6 +43,7 @@ def moves(harness):
     return [(each.replaces, each.node_id) for each in harness.events(Granted) if each.replaces]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "moved_by_ms"),
     [((), 8 * MINUTE), ((SetQueue(preemption=LOWER_PRIORITY),), 3 * MINUTE)],

@@ -171,6 +171,7 @@ def test_reservations_under_new_agent_types_stop_at_the_quota_count_limit(harnes
     assert harness.submit_at(2002, allocate("t1", cpu=1)).status == GRANTED
 
 
+@pytest.mark.slow
 def test_quota_depth_is_limited(harness):
     harness.submit_at(1000, quota("q1"))
     for level in range(2, 32):
@@ -191,6 +192,7 @@ def test_there_are_at_most_64_kinds(harness):
     assert harness.submit_at(1003, allocate("a", disk__d4_10=1)).status == GRANTED
 
 
+@pytest.mark.slow
 def test_snapshot_shrinks_when_the_state_empties(harness):
     """Strings, rows and queue buckets must all be freed."""
     harness.use_oracle = False

@@ -57,6 +57,7 @@ envelopes = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.lists(envelopes, max_size=9), st.booleans()), min_size=1, max_size=4))
 def test_concatenation_accepts_both_columns_and_objects(calls):
     parts = [

@@ -57,6 +57,7 @@ all_types = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(all_types, max_size=6))
 def test_records_round_trip(records):
     strings, layout = StringTableBuilder(), Layout(AllTypes)

@@ -53,6 +53,7 @@ def test_snapshot_in_progress_is_unaffected_by_lookup_growth(harness):
     assert b"".join(writer.chunks) == before
 
 
+@pytest.mark.slow
 def test_mass_expiry_is_not_outrun_by_renewals(harness):
     """A limited number of leases expire before each command."""
     harness.apply(1000, [node("n1", cpu=10**6)])

@@ -87,6 +87,7 @@ def test_oversized_array_starts_the_members_that_fit(harness, agent, wait_ms, ot
     assert (retry.subject, retry.count, retry.replayed) == (granted.subject, fit, True)
 
 
+@pytest.mark.slow
 def test_kernel_run_is_limited_to_the_maximum_array_size(monkeypatch):
     """The memory for one run is bounded, whatever the entry requests."""
     made: list[int] = []

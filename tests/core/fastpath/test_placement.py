@@ -162,6 +162,7 @@ def test_a_pool_confines_nodes_and_providers():
     ) == [("open-api", "open"), ("open-api", "own"), ("own-api", "own")]
 
 
+@pytest.mark.slow
 def test_more_filters_than_the_table_holds():
     names = [f"n{at}" for at in range(FILTERS_MAX + 5)]
     replicas = Replicas(*(node(name, cpu=9, attributes=(("host", name),)) for name in names))

@@ -272,6 +272,7 @@ def book_all(replicas, nodes):
     return [outcome.subject for outcome in applied.outcomes[nodes:]]
 
 
+@pytest.mark.slow
 def test_any_number_of_booked_nodes_is_batched(replicas):
     book_all(replicas, 100)
     events = granted(replicas.submit([allocate(cpu=2)] * 200))
@@ -299,6 +300,7 @@ def test_the_kernel_imposes_the_latest_end_unless_it_is_near(replicas):
     assert (replicas.in_kernel, applied.outcomes[2].status) == (3, REJECTED)
 
 
+@pytest.mark.slow
 def test_a_cancelled_reservation_reopens_a_node_that_searches_skipped(replicas):
     ids = book_all(replicas, 100)
     replicas.submit([allocate(cpu=4)] * 90)

@@ -67,6 +67,7 @@ fleets = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(fleets, fleets)
 @settings(max_examples=campaign(short=30, long=120))
 def test_scores_are_exact_at_every_size(before, after):

@@ -27,6 +27,7 @@ def test_the_next_pool_serves_a_request_when_the_first_is_out_of_stock():
     assert not cloud.state.pools.backoffs
 
 
+@pytest.mark.slow
 def test_every_pool_gets_a_turn_although_timeouts_outlast_backoffs():
     cloud = Cloud(
         *map(cloud_pool, "abcde"),
@@ -37,6 +38,7 @@ def test_every_pool_gets_a_turn_although_timeouts_outlast_backoffs():
     assert cloud.orders == dict.fromkeys("abcde", 1)
 
 
+@pytest.mark.slow
 def test_retries_slow_down_until_the_pool_is_changed():
     cloud = Cloud(cloud_pool("p"), waiting(cpu=4000), stock={"p": 0}).run(90 * MINUTE)
     assert cloud.orders["p"] == len([0, 1, 5, 21, 51, 81])
@@ -45,6 +47,7 @@ def test_retries_slow_down_until_the_pool_is_changed():
     assert cloud.order("p")
 
 
+@pytest.mark.slow
 def test_a_gang_beyond_the_stock_gives_its_machines_back_and_starts_when_there_are_enough():
     cloud = Cloud(cloud_pool("p"), GANG, stock={"p": 7}, replicas=None).run(12 * HOUR, 2 * MINUTE)
     assert cloud.machine_ms < 7 * 12 * HOUR // 10

@@ -13,6 +13,8 @@ from tests.core.support.harness import MINUTE
 from tests.core.support.pool_walk import PoolWalk
 from tests.marks import campaign, slow_after_first
 
+pytestmark = pytest.mark.slow
+
 
 class IsolationHarness(PoolHarness):
     def __init__(self):

@@ -60,6 +60,7 @@ def thinly_used(*, protected=False, **settings):
     return cloud
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "nodes"),
     [
@@ -97,6 +98,7 @@ def test_a_distant_reservation_uses_a_fixed_node(is_booked_first):
     assert len(cloud.events(events.ReservationMoved)) == is_booked_first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [BEST_FIT, FIRST_FIT])
 def test_a_steady_load_returns_to_the_fixed_node(policy):
     cloud = after_a_burst()
@@ -128,6 +130,7 @@ def test_a_spread_orders_its_share_in_each_zone(form, min_nodes, cpu, members, m
     assert Counter(each[0] for each in cloud.placed()) == dict.fromkeys("abc", members // 3)
 
 
+@pytest.mark.slow
 def test_a_spread_stops_waiting_for_a_zone_whose_order_fails():
     cloud = zones(boots=(2, 2, NEVER))
     cloud.submit(waiting(cpu=4000, count=12, terms=SPREAD))

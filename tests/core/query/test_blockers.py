@@ -143,6 +143,7 @@ def test_remedy_for_root_raises_its_nominal_quota(harness: Harness):
     assert harness.submit_at(1003, request).status == GRANTED
 
 
+@pytest.mark.slow
 def test_verifier_detects_omitted_rules_and_wrong_amounts(
     harness: Harness,
 ):

@@ -162,6 +162,7 @@ def test_unique_names_are_never_locked_out(small_table):
     assert nearly_full_tables(harness.state) == []
 
 
+@pytest.mark.slow
 def test_full_cluster_recovers_when_the_rules_are_raised(small_table):
     harness = Harness(node("n1", cpu=8_000), rules=RULES_3)
     run_once(harness, *job_names(TABLE_MAX - 2))

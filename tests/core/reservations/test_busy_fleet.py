@@ -46,6 +46,7 @@ def can_draw(harness, at_ms, reservation_id, **settings):
     )
 
 
+@pytest.mark.slow
 def test_only_a_tentative_reservation_is_accepted_and_it_becomes_firm_without_idling():
     harness = busy_fleet()
     assert code_of(harness.submit(critical(cpu=4))) == NO_CAPACITY
@@ -58,6 +59,7 @@ def test_only_a_tentative_reservation_is_accepted_and_it_becomes_firm_without_id
     assert can_draw(harness, 7 * DAY, made.subject, cpu=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [{"cpu": 4}, {"nodes": 2}])
 def test_an_occurrence_is_booked_before_its_window(size):
     harness = busy_fleet()

@@ -51,6 +51,7 @@ def low(**settings):
     return reserve(**{"cpu": 1, "priority": LOW, "start_ms": 0, "duration_ms": HOUR, **settings})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "code"),
     [((BOX,), NO_CAPACITY), ((node("box", cpu=16), quota("a", cpu=8)), QUOTA_EXCEEDED)],

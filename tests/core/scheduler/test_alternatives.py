@@ -108,6 +108,7 @@ def test_alternative_with_an_unknown_kind_reports_it(harness: Harness):
     assert found.changes == (Change("GROW", "n1", "cpu", 5000),)
 
 
+@pytest.mark.slow
 @settings(max_examples=campaign(short=30, long=120), deadline=None)
 @given(
     seed=st.integers(1, 2),

@@ -91,6 +91,7 @@ def test_backfill_keeps_the_capacity_of_every_role():
     assert harness.started(request) == 3
 
 
+@pytest.mark.slow
 def test_preemption_frees_exactly_the_sum_of_the_roles():
     harness = PreemptionHarness(*GPU_NODES, low(cpu=1, count=16))
     request = harness.submit(training(priority=commands.HIGH)).subject

@@ -15,6 +15,8 @@ from raftalloc.core.scheduler import screening, turn
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = {
     "defaults": SetQueue(),
     "holds": SetQueue(ageing_ms=MINUTE),

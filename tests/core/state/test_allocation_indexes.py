@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.core.state.allocations.indexes import PARTS_MAX, SupplierIndex
+
+pytestmark = pytest.mark.slow
 
 ROWS = 12
 suppliers = st.lists(st.integers(0, 90), min_size=1, max_size=PARTS_MAX)

@@ -17,6 +17,8 @@ from tests.core.support.harness import Harness
 from tests.marks import slow_after_first
 from tools.support.choices import SeededRandom
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("demands", slow_after_first([6, 30, 50]), ids="{} demands".format)
 def test_indexed_placement_equals_a_full_scan(demands, monkeypatch):

@@ -68,6 +68,7 @@ def test_string_is_kept_while_referenced(entries):
             assert restored.acquire("new") == StringPool(*model.pool.to_snapshot()).acquire("new")
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.tuples(st.booleans(), TEXTS), max_size=12), max_size=12))
 def test_batched_changes_equal_single_changes(entries):
     single, batched = ModelledPool(), StringPool()

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state import tombstones
 
+pytestmark = pytest.mark.slow
+
 KEPT = 5
 
 

@@ -45,6 +45,7 @@ def harness():
     return ThrottleHarness(rate(120, burst=240))
 
 
+@pytest.mark.slow
 def test_shares_are_max_min_fair_and_a_large_call_gets_through(harness):
     loads = [Load(harness, demand) for demand in (1_000, 50, 10)]
     assert steady_rates(harness, *loads) == pytest.approx([60, 50, 10], rel=0.05)

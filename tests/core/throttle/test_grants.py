@@ -77,6 +77,7 @@ def test_only_the_owner_uses_a_grant_and_must_name_one_of_several():
     assert harness.submit(command).status == DONE
 
 
+@pytest.mark.slow
 def test_the_fast_path_reserves_the_same_share():
     harness = ThrottleHarness(rate(10))
     harness.submit(node("n", cpu=8_000))

@@ -101,6 +101,7 @@ def test_webhook_failure(response, message):
         assert len(received) == 1
 
 
+@pytest.mark.slow
 def test_webhook_that_trickles_forever_is_cut_off():
     def trickle(out):
         while out.write(b"H"):

@@ -186,6 +186,7 @@ TOLERATIONS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     terms=st.lists(record(matchExpressions=st.lists(EXPRESSIONS, max_size=2)), max_size=2),
     tolerations=st.lists(TOLERATIONS, max_size=8),

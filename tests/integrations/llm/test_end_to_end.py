@@ -107,6 +107,7 @@ def test_a_billing_error_takes_one_attempt_and_blocks_other_clients(sdk, drive, 
     assert provider.statuses == {429: 1}
 
 
+@pytest.mark.slow
 def test_server_errors_open_the_breaker(drive, provider):
     async def scenario(manager, client):
         with pytest.raises(anthropic.APIStatusError):
@@ -121,6 +122,7 @@ def test_server_errors_open_the_breaker(drive, provider):
     assert provider.statuses == {529: 1}
 
 
+@pytest.mark.slow
 def test_a_cached_stream_is_charged_for_cache_writes_but_not_reads(drive, provider):
     async def scenario(manager, client):
         await collect(await generate(client, stream=True))

@@ -68,6 +68,7 @@ def frames(*events):
     return Reply(200, chunks, {"content-type": "application/vnd.amazon.eventstream"})
 
 
+@pytest.mark.slow
 def test_a_dated_name_is_priced_with_its_cache_reads(team, manager, provider, listed):
     listed("anthropic")
     usage = {"input_tokens": 10, "cache_read_input_tokens": 100_000, "output_tokens": 100}
@@ -86,6 +87,7 @@ def test_each_call_gets_its_own_tier(team, manager, provider, listed):
     expect(team, manager, 1.5225 + 0.08 + 0.04)
 
 
+@pytest.mark.slow
 def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provider, listed):
     listed("openai")
     provider.script = lambda: chat(300_000, 1000)
@@ -98,6 +100,7 @@ def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provi
     assert spent(team, manager) == pytest.approx(1.5225 + 0.302)
 
 
+@pytest.mark.slow
 def test_a_deployment_borrows_a_models_prices(team, manager, provider, listed):
     listed("azure", **{"prod-chat": {"input_tokens": "1 from azure:gpt-4o"}})
     provider.script = lambda: chat(1_000_000, 1000)
@@ -160,6 +163,7 @@ def test_gemini_usage_is_read(team, manager, provider, listed, method, reply):
     expect(team, manager, calc_price(usage, "gemini-2.5-flash").total_price)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_converse_usage_is_read(team, manager, provider, listed, is_stream):
     listed("aws")
@@ -187,6 +191,7 @@ def test_transcriptions_are_priced_by_tokens_or_seconds(team, manager, provider,
     expect(team, manager, float(listed_cost.total_price) + 0.06)
 
 
+@pytest.mark.slow
 def test_a_call_without_usage_needs_a_price_per_request(team, manager, provider, listed):
     listed("openai")
     team.serve(allowed=("/v1/*",))
@@ -239,6 +244,7 @@ def test_a_refusal_names_a_token_limit_that_fits(team, provider, listed):
     assert team.call("/v1/messages", body | {"max_tokens": fitting}).status == 200
 
 
+@pytest.mark.slow
 def test_an_abandoned_call_is_billed_by_its_duration(team, manager, provider, listed):
     listed("anthropic")
     provider.script = lambda: provider.resume.wait() and None

@@ -42,6 +42,7 @@ def proxy_span(exporter):
     return find()[0]
 
 
+@pytest.mark.slow
 def test_the_first_rejected_key_increases_an_existing_series(team):
     labels = {"status": "502", "code": "UPSTREAM_UNAUTHENTICATED"}
     team.serve(key="sk-expired-0123456789")
@@ -82,6 +83,7 @@ def test_a_failed_call_with_a_malformed_traceparent_starts_a_failed_trace(team, 
     assert span.attributes["raftalloc.rejection.code"] == "UPSTREAM_UNAUTHENTICATED"
 
 
+@pytest.mark.slow
 def test_the_ui_counts_the_calls_that_failed(team, cluster, on_loop):
     async def read():
         async with Client(cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S) as client:

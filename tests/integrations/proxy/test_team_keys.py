@@ -29,6 +29,7 @@ def thousand_tokens():
     return json_reply({"usage": {"prompt_tokens": 100, "completion_tokens": 900}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("subject", "other_status"), [("gpt-4o", 200), ("this key", 429)])
 def test_a_429_that_names_a_model_stops_only_that_model(
     team, manager, provider, subject, other_status
@@ -73,6 +74,7 @@ def test_a_key_holder_reads_its_balance(team, provider):
     assert "error" in balance(team, authorization="Bearer " + "x" * 40)
 
 
+@pytest.mark.slow
 def test_spending_is_corrected_only_from_above(team, cluster, manager, provider):
     team.set_quota(budgets={"tokens": "1100/30d"})
     provider.script = thousand_tokens
@@ -131,6 +133,7 @@ def outage(monkeypatch):
     return is_down
 
 
+@pytest.mark.slow
 def test_an_outage_is_ridden_out_within_the_balance_and_billed_once(
     team, manager, provider, outage
 ):

@@ -40,6 +40,7 @@ def private_names(text: str) -> set[str]:
     return set(PRIVATE_NAME.findall(text)) | (set(re.findall(r"\w+", text)) & SEMI_PRIVATE)
 
 
+@pytest.mark.slow
 def test_only_the_adapter_uses_private_names_of_the_library():
     users = {
         path.name

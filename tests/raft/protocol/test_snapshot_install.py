@@ -7,6 +7,8 @@ import errno
 import hashlib
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.raft.membership import Peer
 from raftalloc.raft.protocol.snapshot_spool import (
     OUT_OF_ORDER_CHUNKS_MAX,
@@ -180,6 +182,7 @@ def test_spool_of_a_crashed_process_is_removed():
     assert not disk.list("raft")
 
 
+@pytest.mark.slow
 def test_replica_installs_through_the_spool_and_removes_it(tmp_path: Path, run: Run):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3)

@@ -44,6 +44,7 @@ def test_heartbeats_and_their_responses_need_no_extra_ticks(tmp_path: Path, run_
     run_virtual(scenario())
 
 
+@pytest.mark.slow
 def test_entry_costs_two_leader_ticks_and_one_follower_tick(tmp_path: Path, run: Run):
     """The leader ticks to send and to commit. A follower ticks to apply the previous entry."""
     ticks: Counter[str] = Counter()
@@ -98,6 +99,7 @@ def test_replaying_a_long_log_yields_to_the_event_loop(tmp_path: Path, run: Run)
     run(scenario())
 
 
+@pytest.mark.slow
 def test_follower_catch_up_yields_to_the_event_loop(tmp_path: Path, run: Run):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3)

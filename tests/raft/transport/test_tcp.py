@@ -71,6 +71,7 @@ def test_malformed_messages_are_counted_and_keep_the_connection(
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lengths", [HUGE_LENGTHS, struct.pack(">II", (1 << 20) + 1, 0)])
 def test_oversized_frame_closes_the_connection(
     lengths: bytes, tmp_path: Path, run: Run, free_ports: Ports
@@ -92,6 +93,7 @@ def test_oversized_frame_closes_the_connection(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_new_connection_replaces_the_old_one(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
@@ -114,6 +116,7 @@ def test_new_connection_replaces_the_old_one(tmp_path: Path, run: Run, free_port
     run(scenario())
 
 
+@pytest.mark.slow
 def test_member_that_does_not_read_is_disconnected_with_bounded_memory(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):
@@ -191,6 +194,7 @@ def test_pings_keep_idle_connections_open(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_restarted_member_reconnects(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
@@ -208,6 +212,7 @@ def test_restarted_member_reconnects(tmp_path: Path, run: Run, free_ports: Ports
     run(scenario())
 
 
+@pytest.mark.slow
 def test_replica_with_another_ca_is_refused_and_both_sides_count_it(
     tmp_path: Path, run: Run, free_ports: Ports
 ):
@@ -228,6 +233,7 @@ def test_replica_with_another_ca_is_refused_and_both_sides_count_it(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_hello_checks_the_cluster_id_without_tls(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3), tls=False)
@@ -245,6 +251,7 @@ def test_hello_checks_the_cluster_id_without_tls(tmp_path: Path, run: Run, free_
     run(scenario())
 
 
+@pytest.mark.slow
 def test_new_connections_use_rotated_certificates(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
@@ -278,6 +285,7 @@ def test_new_connections_use_rotated_certificates(tmp_path: Path, run: Run, free
     run(scenario())
 
 
+@pytest.mark.slow
 def test_half_written_ca_bundle_is_ignored(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 
+@pytest.mark.slow
 def test_three_replicas_replicate_fail_over_and_catch_up(
     tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
 ):
@@ -71,6 +72,7 @@ def test_replica_listens_only_on_its_address(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_follower_restarts_do_not_stop_the_cluster(
     tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
 ):

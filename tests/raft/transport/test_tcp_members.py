@@ -34,6 +34,7 @@ def opened(*endpoints: Endpoint) -> Iterator[None]:
             endpoint.transport.destroy()
 
 
+@pytest.mark.slow
 def test_members_can_be_added_moved_and_removed(tmp_path: Path, run: Run, free_ports: Ports):
     authority = Authority(tmp_path, "g")
 
@@ -113,6 +114,7 @@ def test_unreachable_member_is_redialled_with_backoff(tmp_path: Path, run: Run, 
     run(scenario())
 
 
+@pytest.mark.slow
 def test_larger_id_dials_when_the_smaller_cannot_connect(
     tmp_path: Path, run: Run, free_ports: Ports
 ):

@@ -166,6 +166,7 @@ def test_non_member_cannot_depose_the_leader_or_read_the_log(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_recorded_connection_cannot_be_replayed(tmp_path: Path, run: Run, free_ports: Ports):
     async def record(cluster: RaftCluster) -> bytes:
         """Connect as replica d until the hellos are exchanged, and return the bytes sent."""
@@ -190,6 +191,7 @@ def test_a_recorded_connection_cannot_be_replayed(tmp_path: Path, run: Run, free
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 40, hello()])
 def test_non_tls_connections_are_closed(data: bytes, tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
@@ -267,6 +269,7 @@ def test_ten_thousand_connections_cost_little(tmp_path: Path, run: Run, free_por
     run(scenario(), timeout=90)
 
 
+@pytest.mark.slow
 def test_oldest_of_too_many_handshakes_is_dropped(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):

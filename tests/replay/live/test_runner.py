@@ -88,6 +88,7 @@ def test_job_statistics_count_a_gang_once(run, tmp_path, gangs, jobs):
     assert run(scenario())["jobs"] == expected
 
 
+@pytest.mark.slow
 def test_trace_runs_at_the_given_speed_and_cleans_up(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -105,6 +106,7 @@ def test_trace_runs_at_the_given_speed_and_cleans_up(run, tmp_path):
     assert left == (0, 0)
 
 
+@pytest.mark.slow
 def test_waits_are_reported_in_trace_time(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -127,6 +129,7 @@ def test_rejections_count_every_member(run, tmp_path):
     assert (report["placed"], report["waiting"]) == (1, 0)
 
 
+@pytest.mark.slow
 def test_lost_requests_and_responses_are_retried_without_duplicates(run, tmp_path):
     async def scenario():
         async with connected(tmp_path, faults_every=3) as client:
@@ -139,6 +142,7 @@ def test_lost_requests_and_responses_are_retried_without_duplicates(run, tmp_pat
     assert (report["lost"], report["duplicated"], report["unacknowledged"]) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_pending_requests_are_cancelled_at_the_end(run, tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "DRAIN_TIMEOUT_S", 0.1)
 
@@ -201,6 +205,7 @@ def test_conflicting_node_name_is_rejected_without_changes(run, tmp_path):
     assert after == before
 
 
+@pytest.mark.slow
 def test_matching_node_is_reused_and_left_unchanged(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -252,6 +257,7 @@ async def until_nodes(client, count):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_interrupted_replay_reports_and_cleans_up(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -267,6 +273,7 @@ def test_interrupted_replay_reports_and_cleans_up(run, tmp_path):
     assert left == (0, 0)
 
 
+@pytest.mark.slow
 def test_unreachable_cluster_raises_the_last_error(run, tmp_path):
     async def scenario():
         replica = await open_embedded(str(tmp_path))

@@ -62,6 +62,7 @@ def test_restarted_victim_also_ends_at_its_real_run_time(tmp_path, on_preempt):
     assert summary["max_wait_s"] == 110 + 1000 - 200
 
 
+@pytest.mark.slow
 def test_fifo_with_easy_backfill_equals_the_textbook_algorithm():
     rng = Random(1)
     tasks = [

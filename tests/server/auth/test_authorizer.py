@@ -44,6 +44,7 @@ async def set_limits(harness, **limits):
     )
 
 
+@pytest.mark.slow
 def test_token_works_until_it_expires_and_is_stored_only_as_a_digest():
     async def scenario(harness):
         token = await issue_token(harness.admin, "alice", 500)

@@ -111,6 +111,7 @@ def test_administrator_of_two_tenants_moves_nothing_between_them_and_gains_no_we
     run(scenario)
 
 
+@pytest.mark.slow
 def test_tenant_with_a_budget_cannot_set_aside_its_ancestors():
     async def scenario(harness):
         risk, trading = await two_tenants(harness)
@@ -146,6 +147,7 @@ def test_draw_cannot_exceed_a_budget():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_unlimited_protection_needs_the_permission():
     async def scenario(harness):
         risk, _ = await two_tenants(harness)
@@ -183,6 +185,7 @@ def test_concurrent_bookings_share_the_limit_on_protected_time():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_standing_reservation_does_not_protect_unreserved_kinds_indefinitely():
     async def scenario(harness):
         await two_tenants(harness)

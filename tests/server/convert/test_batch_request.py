@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=20)))
 def test_columnar_and_row_converters_agree(seed, monkeypatch):
     columns, rows = ApplyServer(columns=True), ApplyServer(columns=False)

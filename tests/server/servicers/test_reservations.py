@@ -78,6 +78,7 @@ def test_trigger_fires_once_and_the_id_then_stands_for_the_booking():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_standing_reservation_serves_its_own_agent_type_by_default():
     async def scenario(client):
         await register(client, "n1")

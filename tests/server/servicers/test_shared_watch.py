@@ -99,6 +99,7 @@ def test_each_event_is_delivered_once_across_a_failover(tmp_path, run, free_port
     run(scenario(), timeout=60)
 
 
+@pytest.mark.slow
 def test_invalid_filter_fails_only_its_own_watcher(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:

@@ -74,6 +74,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 def test_new_output_fields_do_not_hinder_changes(manager, tmp_path, monkeypatch):
     imitate_newer_server(monkeypatch, to_settings=False)
     for name, change in CHANGES.items():

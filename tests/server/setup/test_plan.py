@@ -36,6 +36,7 @@ async def apply_as(client, path, text, on_change=lambda _: None):
     return plan.changes
 
 
+@pytest.mark.slow
 def test_start_up_and_an_apply_interrupted_after_every_write_agree(manager, path):
     def interrupt(_change):
         raise InterruptedError
@@ -180,6 +181,7 @@ def test_a_tenant_prunes_only_what_it_manages(path):
     auth.run(scenario)
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_guide_apply(manager, path):
     guide = (Path(__file__).parents[3] / "docs/guides/configure.md").read_text(encoding="utf-8")
     text = "".join(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL))

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import grpc
+import pytest
 from grpc._cython import cygrpc
 
 from raftalloc.server.transport.accept_pool import (
@@ -54,6 +55,7 @@ async def start_iterations(*, pooled: bool) -> list[int]:
     return started
 
 
+@pytest.mark.slow
 def test_backlog_is_accepted_in_few_loop_iterations(run):
     started = run(start_iterations(pooled=True))
     assert len(set(started)) < ACCEPTS_PER_METHOD // 2

@@ -8,6 +8,8 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.server.transport import http
 from raftalloc.server.transport.http import HttpServer
 from tools.support.waiting import until
@@ -134,6 +136,7 @@ def test_oldest_connection_is_closed_at_the_limit(run, free_ports, monkeypatch):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_client_that_never_reads_is_disconnected(run, free_ports, monkeypatch):
     """The response exceeds the socket buffers. `close` must not wait for such a client either."""
     (port,) = free_ports(1)

@@ -118,6 +118,7 @@ async def allocate(leader: LocalTransport, agent_id: str) -> Any:
     return await call_rpc(leader, "Allocator/Allocate", request)
 
 
+@pytest.mark.slow
 def test_cluster_resumes_once_a_majority_skips_the_entry(run, tmp_path, free_ports, bug):
     cluster = Cluster(cluster_config(tmp_path, free_ports(9)))
     names = ["n0", "n1", "n2"]

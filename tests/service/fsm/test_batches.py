@@ -102,6 +102,7 @@ class Subscriber(Subscription):
         self.received += events
 
 
+@pytest.mark.slow
 def test_watchers_receive_exactly_their_matching_events_on_both_paths(result_pairs):
     granted = [
         item.event

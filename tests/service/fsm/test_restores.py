@@ -63,6 +63,7 @@ def test_a_leader_is_delayed_only_above_the_limit(run, counter, per_entry, secon
     run(scenario())
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(JUMP_MIN, 10**14), st.integers(1, 5)), min_size=1, max_size=4)
 )

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.events import Event
 
+pytestmark = pytest.mark.slow
+
 
 RULED_OUT = (NOT_MIGRATABLE, NODE_STATE, UNKNOWN_NODE)
 MIGRATION_CODES = (*RULED_OUT, NO_CAPACITY, QUOTA_EXCEEDED)

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "snapshot_entries"), [(1, 10_000), (2, 20), (3, 7)])
 def test_past_state_matches_at_every_index(run: Run, seed: int, snapshot_entries: int):
     async def scenario() -> None:

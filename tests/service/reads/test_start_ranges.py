@@ -91,6 +91,7 @@ def test_costly_steps_end_a_trial_early_and_keep_the_near_ranges():
     assert clock() < 6
 
 
+@pytest.mark.slow
 def test_range_from_rounded_ends_holds_the_real_start(monkeypatch):
     monkeypatch.setattr(start_ranges, "EXACT_ENDS_MAX", 0)
     earliest, _, latest = map(seconds_into_run, predict(log_with_runs([600] * 100))[:3])

@@ -21,6 +21,8 @@ from tests.service.recovery.faults import plant_faults
 from tests.service.rollups.support import used
 from tools.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 OPTION = "RAFTALLOC_RECOVERY_PAUSE_AT"
 
 

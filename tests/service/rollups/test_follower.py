@@ -25,6 +25,8 @@ from tests.service.rollups.support import (
 )
 from tools.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):

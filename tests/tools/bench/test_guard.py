@@ -13,6 +13,7 @@ from tools.bench import guard
 pytest.importorskip("numba")
 
 
+@pytest.mark.slow
 def test_hot_paths_have_not_grown():
     baselines = json.loads(guard.BASELINES.read_text(encoding="utf-8"))
     if baselines["python"] != guard.VERSION:

@@ -74,6 +74,7 @@ def test_loss_drops_its_share(pair):
     assert 55 < len(pair.received_until_healed(100)) < 85
 
 
+@pytest.mark.slow
 def test_a_delayed_packet_is_never_early(pair):
     pair.links.impair([("a", "b")], Impairment(delay=(0.1, 0.2)))
     began = time.monotonic()

@@ -15,6 +15,7 @@ def prices(replica, model):
     return {each.dimension: each.micros_per_million / 1e6 for each in rates if each.model == model}
 
 
+@pytest.mark.slow
 def test_imported_prices_give_the_calculators_cost(cli, replica):
     cli("price set cpu=1")
     cli("price import openai")
@@ -40,6 +41,7 @@ def test_an_imported_embedding_price_satisfies_a_cost_budget(cli, replica):
     eventually(lambda: replica.get_quota_usage("research").budgets[0].spent, expected)
 
 
+@pytest.mark.slow
 def test_an_effective_date_imports_the_price_of_that_date_if_it_changed(cli, replica):
     for date in ("2025-05-01", "2025-07-01", "2025-08-01"):
         cli(f"price import openai o3 --effective {date}")

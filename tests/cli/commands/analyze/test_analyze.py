@@ -24,6 +24,7 @@ def busy(replica):
     return held
 
 
+@pytest.mark.slow
 def test_every_analysis_has_text_json_and_csv_with_its_period(cli, busy):
     for name in ANALYSES:
         assert "The history is complete" in cli(f"analyze {name}").stdout
@@ -82,6 +83,7 @@ def test_manager_returns_the_same_analyses(replica, busy):
         busy.report_use({"cpu": 1})
 
 
+@pytest.mark.slow
 def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     assert "no prices are set" in cli("analyze cost").stderr
     (tmp_path / "rates.toml").write_text("[rates]\nmemory = 0.005\n")
@@ -102,6 +104,7 @@ def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     assert "has no price" in cli("price delete cpu", 1).stderr
 
 
+@pytest.mark.slow
 def test_months_follow_the_billing_time_zone(cli, busy):
     cli("price set --timezone asia/kolkata")
     assert "Asia/Kolkata" in cli("price set cpu=1").stdout

@@ -44,6 +44,7 @@ def test_limit_keeps_the_latest_records_and_says_so(cli, changed):
     assert "only the latest" not in cli("audit log --name research -n 3").stderr
 
 
+@pytest.mark.slow
 def test_time_and_principal_select_records(cli, changed):
     assert "research" in cli("audit log --since 1h --until 2099-01-01T00:00:00Z").stdout
     assert "no matching records" in cli("audit log --until 1h").stdout
@@ -119,6 +120,7 @@ def test_audit_cannot_be_switched_off_and_retention_0_keeps_everything(tmp_path,
     assert (len(log.records), log.complete_from) == (8, None)
 
 
+@pytest.mark.slow
 def test_encrypted_archive_is_read_and_verified_without_a_cluster(cli, tmp_path, monkeypatch):
     (archive := tmp_path / "archive").mkdir()
     cli("keys generate keys")

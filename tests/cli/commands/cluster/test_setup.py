@@ -10,6 +10,7 @@ from raftalloc.cli.output import Exit
 from tests.server.setup.support import FLEET
 
 
+@pytest.mark.slow
 def test_every_change_is_shown_and_made_once(cli):
     Path("fleet.yaml").write_text(FLEET)
     assert "create reservations.audit/nightly" in cli("admin apply-config fleet.yaml").stdout
@@ -42,6 +43,7 @@ def test_every_change_is_shown_and_made_once(cli):
     assert "pools" in json.loads(cli("export schema").stdout)["properties"]
 
 
+@pytest.mark.slow
 def test_a_rejection_names_the_reservation_and_its_remedy_works(cli, replica):
     cli("node register box cpu=32")
     cli("node register llm --provider api_quota=1000")

@@ -96,6 +96,7 @@ def test_revoked_invitation_stops_working_and_a_new_one_works(admin, user):
     )
 
 
+@pytest.mark.slow
 def test_unusable_invitation_changes_nothing(admin, user, local):
     admin("invite dee --role agent")
     user("connect dee.invite")

@@ -33,6 +33,7 @@ def test_whole_nodes_are_booked_at_the_earliest_window(cli, create):
     assert re.search(r"n2 +BOOKED +cpu=8", cli(f"reservation show {second['id']}").stdout)
 
 
+@pytest.mark.slow
 def test_series_states_its_horizon_and_warns_about_each_gap(cli, create):
     create("busy --nodes all --start now --duration 3d")
     result = cli("reservation create r cpu=1 --cron @daily --timezone asia/tokyo --duration 1h")
@@ -79,6 +80,7 @@ def test_workflow_is_a_condition(cli, create, edge):
     )
 
 
+@pytest.mark.slow
 def test_standing_reservation_is_drawn_from_without_its_id(cli, create):
     created = create("w cpu=2 --standing --shared-with audit,risk --idle-timeout 1h")
     assert (created["end_ms"], created["idle_timeout_ms"]) == (0, 3_600_000)
@@ -97,6 +99,7 @@ def test_explain_names_the_shared_reservation_that_a_request_waits_for(cli, crea
     assert f"reservation {later['id']} is not open" in text
 
 
+@pytest.mark.slow
 def test_tentative_reservation_waits_for_running_work(cli, create):
     cli("submit cpu=6 -a risk_1 --count 2")
     created = create("w --nodes all --standing --name repair --tentative")

@@ -66,6 +66,7 @@ def test_hold_on_other_nodes_does_not_delay_a_requests_turn():
     assert harness.advance_and_submit(3 * HOUR, allocate(cpu=1)).status == REJECTED
 
 
+@pytest.mark.slow
 def test_distant_plan_does_not_keep_a_later_request_unprotected_forever():
     harness = Harness(node("n1", cpu=8), allocate(cpu=4, duration_ms=30 * DAY), now_ms=0)
     small = allocate("small", cpu=1, duration_ms=10 * HOUR)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftalloc.core.model.commands import CRITICAL, LOW, MEDIUM, SetQueue
 from raftalloc.core.model.events import Promised, PromiseDropped
 from raftalloc.core.model.rules import RULES_3
@@ -10,6 +12,8 @@ from raftalloc.core.state.queue.search_budget import SEARCHES_PER_SECOND
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import DAY, HOUR, SECOND, Harness
+
+pytestmark = pytest.mark.slow
 
 
 def busy_node(rules: int = RULES_VERSION) -> Harness:
