@@ -106,7 +106,6 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Custom roles": access.ROLES_MAX,
         "Unexpired tokens": access.TOKENS_MAX,
         "Lifetime of a token, in days": access_requests.TTL_MS_MAX // DAY_MS,
-        "Revoked certificates": access.REVOCATIONS_MAX,
     },
     "gRPC": {
         "Metadata, in KiB": multiplex.METADATA_BYTES_MAX // KIB,

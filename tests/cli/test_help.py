@@ -36,8 +36,9 @@ def test_every_command_has_help_and_json(words, raftalloc):
     assert result.exit_code == 0
     assert "--json" in result.stdout
     assert "<bool>" not in result.stdout
-    description = result.stdout.partition("Usage:")[2].splitlines()[2].strip()
-    assert len(description) > 20, "the description is too short"
+    usage, _, description, *_ = result.stdout.partition("Usage:")[2].splitlines()
+    assert not re.search(r"\[\[|\.\.\.[]}]\.\.\.", usage), "Typer adds the brackets and dots"
+    assert len(description.strip()) > 20, "the description is too short"
 
 
 def test_registry_summaries_match_command_help():

@@ -62,7 +62,7 @@ def set_prices(
     words: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="NAME=PRICE...",
+            metavar="NAME=PRICE",
             help="KIND, KIND:CLASS or gpu:MODEL per unit-hour, or PROVIDER:DIMENSION per million, such as "
             "cpu=0.04 gpu:a100=3.5 openai:input_tokens=2.5.",
         ),
@@ -119,7 +119,7 @@ def import_prices(
     models: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="MODEL...",
+            metavar="MODEL",
             help="Models as requests name them, or NAME=MODEL to borrow a model's prices. Defaults to all.",
         ),
     ] = None,
@@ -170,7 +170,7 @@ def import_prices(
 def delete_prices(
     connection: Connection,
     names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="Names as `price list` shows them.")
+        list[str], typer.Argument(metavar="NAME", help="Names as `price list` shows them.")
     ],
     model: Model = "",
     effective: Effective = "",

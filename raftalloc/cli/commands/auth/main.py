@@ -180,7 +180,7 @@ def can_i(
 def default_role(
     connection: Connection,
     role: Annotated[
-        str, typer.Argument(metavar="[ROLE]", help="A role or `none`. Omit it to see the setting.")
+        str, typer.Argument(metavar="ROLE", help="A role or `none`. Omit it to see the setting.")
     ] = "",
 ) -> None:
     """Show or set the role of certificates whose principal has never had a binding."""

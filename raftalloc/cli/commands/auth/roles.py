@@ -38,7 +38,7 @@ def set_role(
     name: RoleName,
     permissions: Annotated[
         list[str],
-        typer.Argument(metavar="PERMISSION...", help="`auth role list` shows all, under admin."),
+        typer.Argument(metavar="PERMISSION", help="`auth role list` shows all, under admin."),
     ],
 ) -> None:
     """Create or replace a custom role. Its bindings change at once."""

@@ -29,9 +29,7 @@ def transfer(
     connection: Connection,
     to: Annotated[
         str,
-        typer.Argument(
-            metavar="[REPLICA]", help="ID of the new leader. Default: any other replica."
-        ),
+        typer.Argument(metavar="REPLICA", help="ID of the new leader. Default: any other replica."),
     ] = "",
 ) -> None:
     """Transfer leadership to another replica."""

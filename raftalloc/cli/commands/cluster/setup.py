@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftalloc.client.model.setup import ConfigChange
     from raftalloc.server.setup.plan import Plan
 
-FileArgument = Annotated[Path | None, typer.Argument(metavar="[FILE]", hidden=True)]
+FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", hidden=True)]
 File = Annotated[
     Path | None,
     typer.Option("--file", "--filename", "-f", metavar="FILE", help="A YAML, TOML or JSON file."),

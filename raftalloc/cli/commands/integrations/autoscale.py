@@ -31,7 +31,7 @@ def autoscale(
     connection: Connection,
     pools: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[POOL]...", help="Pools to scale. Default: all elastic pools."),
+        typer.Argument(metavar="POOL", help="Pools to scale. Default: all elastic pools."),
     ] = None,
     command: Annotated[
         str | None,

@@ -41,7 +41,7 @@ def proxy(
     upstreams: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="NAME=URL...",
+            metavar="NAME=URL",
             help="OpenAI-compatible or Anthropic APIs. Each is served at /NAME, under the limit NAME.",
         ),
     ] = None,

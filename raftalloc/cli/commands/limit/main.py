@@ -124,7 +124,7 @@ def set_limit(
 def list_limits(
     connection: Connection,
     name: Annotated[
-        str, typer.Argument(metavar="[NAME]", help="List only this provider's limits.")
+        str, typer.Argument(metavar="NAME", help="List only this provider's limits.")
     ] = "",
 ) -> None:
     """List rate limits and their current levels."""
@@ -152,7 +152,7 @@ def explain_call(
     cost: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[DIMENSION=N]",
+            metavar="DIMENSION=N",
             help="Cost of the call, such as tokens=1200. Default: one request.",
         ),
     ] = None,

@@ -69,7 +69,7 @@ def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
 def list_rules(
     connection: Connection,
     under: Annotated[
-        str, typer.Argument(metavar="[QUOTA]", help="List only this quota and its descendants.")
+        str, typer.Argument(metavar="QUOTA", help="List only this quota and its descendants.")
     ] = "",
 ) -> None:
     """List rules with their active adjustments and last and next firing times."""

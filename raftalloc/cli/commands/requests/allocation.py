@@ -88,7 +88,7 @@ class ReleaseSummary:
 def release(
     connection: Connection,
     ids: Annotated[
-        list[int] | None, typer.Argument(metavar="ID...", min=1, help="Allocation IDs.")
+        list[int] | None, typer.Argument(metavar="ID", min=1, help="Allocation IDs.")
     ] = None,
     request_id: Annotated[
         int,
@@ -355,7 +355,7 @@ def resize(
     resources: Annotated[
         list[str],
         typer.Argument(
-            metavar="KIND=AMOUNT...",
+            metavar="KIND=AMOUNT",
             help="The complete new set of resources, such as cpu=4 memory=8.",
         ),
     ],

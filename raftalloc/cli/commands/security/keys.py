@@ -24,9 +24,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage the keys for encryption at 
 KeyFile = Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")]
 Paths = Annotated[
     list[Path] | None,
-    typer.Argument(
-        metavar="[PATH]...", help="Backups, data directories and archives to check as well."
-    ),
+    typer.Argument(metavar="PATH", help="Backups, data directories and archives to check as well."),
 ]
 Offline = Annotated[
     bool, typer.Option("--offline", help="Check only the paths, without contacting a cluster.")
@@ -49,7 +47,7 @@ def generate(
     as_json: bool,
     file: Annotated[
         Path | None,
-        typer.Argument(metavar="[FILE]", help="Key file to create. Default: print the key."),
+        typer.Argument(metavar="FILE", help="Key file to create. Default: print the key."),
     ] = None,
 ) -> None:
     """Generate a key for encryption at rest.

@@ -55,7 +55,7 @@ def check_nominal(before: Tree, after: Tree, tenant: str) -> Iterator[str]:
         amounts = [format_quantity(kind, each.nominal[kind]) for each in (old, new)]
         yield (
             f"nominal.{kind}: the nominal quota of {tenant} and its descendants would rise from "
-            f"{amounts[0]} to {amounts[1]}; lower another in the same `raftalloc quota apply`, or "
+            f"{amounts[0]} to {amounts[1]}; lower another in the same `raftalloc apply`, or "
             "ask an administrator for more"
         )
     for name, kind in new.overdrawn - old.overdrawn:

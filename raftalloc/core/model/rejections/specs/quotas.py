@@ -107,7 +107,7 @@ SPECS: Final = (
         category="ABORTED",
         meaning="The quota's version differs from the version that the change expected.",
         message="version conflict on quota {subject}: expected version {given}, found {version}",
-        remedy="review the changes with `raftalloc quota diff`, then apply again",
+        remedy="review the changes with `raftalloc diff -f FILE`, then apply again",
         variants=(
             Variant(
                 "within", "a concurrent change to the quotas conflicts with this one", "try again"
