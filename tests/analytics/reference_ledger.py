@@ -53,9 +53,11 @@ from raftalloc.core.model.events import (
     ReservationMade,
     ReservationMoved,
     ReservationOpened,
+    RulesSwitched,
 )
 from raftalloc.core.model.pricing import price_class
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.rules import RULES
 from raftalloc.core.state.root import State
 
 OVERDRAWN = "overdrawn"
@@ -134,7 +136,11 @@ class Ledger:
         self._open_reservations: dict[int, _Holder] = {}
         self._undrawn: dict[int, Counter[str]] = {}
         self._booked: dict[int, ReservationMade] = {}
-        self._stopped: dict[int, dict[str, tuple[str, int]]] = {}
+        self._stopped: set[int] = set()
+        self._granted: dict[int, dict[str, tuple[str, int]]] = {}
+        self._originals: dict[int, int] = {}
+        self.is_provider: dict[str, bool] = {}
+        self.migration_charged_once = False
 
     # Initial state
 
@@ -159,11 +165,14 @@ class Ledger:
         demand = tuple((kind, amount) for kind, (_, amount) in allocation.parts.items())
         self._stream.seed(allocation_id, demand, allocation.agent_type)
         self._add_holder(allocation_id, allocation)
-        self._set_parts(allocation_id, dict(allocation.parts))
+        self._granted[allocation_id] = dict(allocation.parts)
+        self._charge(allocation_id)
 
     def _add_holder(self, allocation_id: int, allocation: OpeningAllocation | Granted) -> None:
         """Record the payer and cause of an allocation, with no resources yet."""
         booked = self._booked.get(allocation.reservation_id)
+        if allocation.replaces:
+            self._originals[allocation_id] = allocation.replaces
         cause = DRAWN if allocation.reservation_id else REQUESTED
         self._holders[allocation_id] = _Holder(
             USED,
@@ -232,7 +241,7 @@ class Ledger:
             if 0 < end_ms < at_ms and number not in self._stopped:
                 self.now_ms = max(self.now_ms, end_ms)
                 if number in self._holders:
-                    self._stopped[number] = self._holders[number].parts
+                    self._stopped.add(number)
                     self._set_parts(number, {})
                 else:
                     self._close_reservation(number)
@@ -241,22 +250,41 @@ class Ledger:
         if type(event) is Granted:
             self._add_holder(event.allocation_id, event)
         if change := self._stream.apply(event):
-            parts = _parts(change.after, change.suppliers)
-            if change.allocation_id in self._stopped:
-                self._stopped[change.allocation_id] = parts
-            else:
-                self._set_parts(change.allocation_id, parts)
+            self._granted[change.allocation_id] = _parts(change.after, change.suppliers)
+            self._charge(change.allocation_id)
         if type(event) is Renewed:
             self._holders[event.allocation_id].ends_ms = event.ends_ms
             if event.allocation_id in self._stopped and not 0 < event.ends_ms <= self.now_ms:
-                self._set_parts(event.allocation_id, self._stopped.pop(event.allocation_id))
+                self._stopped.remove(event.allocation_id)
+                self._charge(event.allocation_id)
         if type(event) is Ended:
             del self._holders[event.allocation_id]
-            self._stopped.pop(event.allocation_id, None)
+            del self._granted[event.allocation_id]
+            self._stopped.discard(event.allocation_id)
+            self._originals.pop(event.allocation_id, None)
+        if type(event) is RulesSwitched:
+            self.migration_charged_once = RULES[event.version].migration_charged_once
+        if isinstance(event, Ended | RulesSwitched):
+            for replacement_id in self._originals:
+                self._charge(replacement_id)
+
+    def _charge(self, allocation_id: int) -> None:
+        """Charge a running allocation, except for the provider parts that its original also has."""
+        if allocation_id in self._stopped:
+            return
+        original_id = self._originals.get(allocation_id, 0) if self.migration_charged_once else 0
+        original = self._granted.get(original_id, {})
+        parts = {
+            kind: part
+            for kind, part in self._granted[allocation_id].items()
+            if not (original.get(kind) == part and self.is_provider[part[0]])
+        }
+        self._set_parts(allocation_id, parts)
 
     def _apply_event(self, event: Event) -> None:
         match event:
             case NodeRegistered():
+                self.is_provider[event.node_id] = event.provider
                 self.register(
                     event.node_id, event.capacity, price_class(event.attributes, event.devices)
                 )
@@ -493,6 +521,7 @@ def open_ledger(ledger: Ledger, state: State) -> None:
     """Seed the quota tree, fleet, reservations and live allocations. O(state size)."""
     fleet = state.fleet
     quotas = state.quotas
+    ledger.migration_charged_once = state.rules.migration_charged_once
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
         ledger.payers.set_parent(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
@@ -501,17 +530,18 @@ def open_ledger(ledger: Ledger, state: State) -> None:
         assert event is not None, "fleet row has no registration event"
         node_class = price_class(event.attributes, event.devices)
         is_ready = fleet.states[row] == READY
+        ledger.is_provider[event.node_id] = event.provider
         ledger.register(event.node_id, event.capacity, node_class, is_ready=is_ready)
     for reservation in state.reservations.by_id.values():
         ledger.add_reservation(reservation.event)
-    for allocation_id, row in state.allocations.rows.items():
+    for allocation_id, row in sorted(state.allocations.rows.items()):  # Originals come first.
         ledger.seed(allocation_id, _read_allocation(state, row))
     # Open reservations last: `undrawn` already excludes the allocations seeded above.
     for reservation_id, reservation in state.reservations.by_id.items():
         if reservation.open:
             undrawn = dict(reservation.event.demand)
             for row in state.allocations.by_reservation.get(reservation_id, ()):
-                for kind, amount, _ in state.allocations.parts(row):
+                for kind, amount, _ in state.supplied_parts(row):
                     if state.kinds.names[kind] in undrawn:
                         undrawn[state.kinds.names[kind]] -= amount
             ledger.open_reservation(reservation_id, undrawn)

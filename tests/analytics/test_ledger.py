@@ -157,7 +157,7 @@ def migration_overlap(log, from_ms: int) -> Counter:
                 until_ms = min(until_ms, state.allocations.get(row, "ends_ms") or until_ms)
             span_ms = max(0, until_ms - max(state.now_ms, from_ms))
             for quota in state.quotas.chain(state.allocations.get(row, "quota")):
-                for kind, amount, _ in state.allocations.parts(row):
+                for kind, amount, _ in state.supplied_parts(row):
                     overlap[state.quotas.names[quota], state.kinds.names[kind]] += amount * span_ms
         fold(state, records, index=index, at_ms=entry.at_ms)
     return overlap

@@ -6,7 +6,8 @@ Events of one allocation always come in that order, so a batch is applied type b
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain
 from operator import itemgetter
 from typing import Final
@@ -43,6 +44,7 @@ from raftalloc.analytics.rollups.measures import (
     WORKFLOW,
     bucket_bound,
 )
+from raftalloc.analytics.rollups.migrations import Migrations
 from raftalloc.analytics.rollups.reservations import Draw, Reservations
 from raftalloc.analytics.rollups.spans import count_spans
 from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Resized
@@ -75,13 +77,17 @@ class Allocations:
         self._live |= {name: np.zeros(0, np.int32) for name in _CODES}
         self._live[_IS_CHARGED] = np.zeros(0, np.bool_)
         self._postings: list[Columns] = []
+        self.migrations = Migrations()
         self.victims: set[int] = set()
         """The allocations with a preemption notice, which a well-behaved holder then releases."""
 
     def __len__(self) -> int:
         return len(self._live["allocation_id"])
 
-    def grant(self, events: BatchDecoder, facts: Facts) -> None:
+    def grant(
+        self, events: BatchDecoder, resizes: Sequence[tuple[int, Resized]], facts: Facts
+    ) -> None:
+        """Add allocations. `resizes` are those of the same batch, which are not applied yet."""
         grants = {
             name: events.numbers(name)
             for name in ("allocation_id", "waited_ms", "ends_ms", "reservation_id", "replaces")
@@ -96,6 +102,10 @@ class Allocations:
         grants[AT] = events.times
         grants[PRIORITY] = self._label_numbers(events.numbers("priority"), str)
         if grants["replaces"].any():
+            moved = take(grants, grants["replaces"] > 0)
+            ids = moved["allocation_id"].tolist()
+            self.migrations.originals.update(zip(ids, moved["replaces"].tolist(), strict=True))
+            self.share(dict(zip(ids, moved[AT].tolist(), strict=True)), resizes)
             grants = take(grants, grants["replaces"] == 0)
         waits = grants["waited_ms"]
         grants[BUCKET] = self._label_numbers(waits, lambda wait_ms: str(bucket_bound(wait_ms)))
@@ -126,6 +136,46 @@ class Allocations:
         order = np.argsort(ids, kind="stable") if (ids[1:] < ids[:-1]).any() else slice(None)
         for name, column in self._live.items():  # One column at a time, to limit the peak memory.
             self._live[name] = np.concatenate([column, grants[name].astype(column.dtype)])[order]
+
+    def share(self, times: dict[int, int], resizes: Sequence[tuple[int, Resized]]) -> None:
+        """Stop charging replacements for the provider amounts that their originals also have.
+
+        `times` has the start of the sharing by replacement ID. `resizes` are not applied yet.
+        """
+        migrations = self.migrations
+        if not migrations.is_charged_once:
+            return
+        by_id: dict[int, list[tuple[int, Resized]]] = {}
+        for resize in resizes:
+            by_id.setdefault(resize[1].allocation_id, []).append(resize)
+        shared = {}
+        for replacement_id, at_ms in times.items():
+            replacement, original = (
+                self._provider_parts(each, at_ms, by_id.get(each, ()))
+                for each in (replacement_id, migrations.originals[replacement_id])
+            )
+            if common := replacement & original:
+                shared[replacement_id] = tuple(sorted(kind for kind, _, _ in common))
+        with self._recharging({each: times[each] for each in shared}):
+            migrations.shared.update(shared)
+
+    def complete_migrations(self, ends: BatchDecoder) -> None:
+        """Charge replacements in full from the ends of their originals.
+
+        This must precede `resize`, because a replacement can be resized after that end.
+        """
+        migrations = self.migrations
+        ended_ms = dict(
+            zip(ends.numbers("allocation_id").tolist(), ends.times.tolist(), strict=True)
+        )
+        times = {}
+        for replacement_id, original_id in migrations.originals.items():
+            at_ms = ended_ms.get(original_id)
+            if at_ms is not None and at_ms <= ended_ms.get(replacement_id, at_ms):
+                times[replacement_id] = at_ms
+        with self._recharging({each: times[each] for each in times if each in migrations.shared}):
+            for replacement_id in times:
+                migrations.forget(replacement_id)
 
     def renew(self, events: BatchDecoder) -> None:
         """Track end times, and charge again for an allocation that outlived an outage after all."""
@@ -254,7 +304,47 @@ class Allocations:
         is_known[is_known] = live[rows[is_known]] == allocation_ids[is_known]
         return is_known, rows[is_known]
 
+    def _provider_parts(
+        self, allocation_id: int, at_ms: int, resizes: Sequence[tuple[int, Resized]]
+    ) -> set[tuple[str, int, str]]:
+        """Return an allocation's (kind, amount, provider) parts after its resizes up to `at_ms`."""
+        _, rows = self._find(np.array([allocation_id]))
+        if not len(rows):  # An estimated opening state can lack an original.
+            return set()
+        demand, sites, node_id = (
+            self._names.decoded[self._live[name][rows[0]]]
+            for name in ("demand", "sites", "node_id")
+        )
+        suppliers = tuple(map(itemgetter(0), sites))
+        for resized_ms, event in resizes:
+            if resized_ms <= at_ms:
+                demand, suppliers, node_id = event.demand, event.suppliers, event.node_id
+        return {
+            (kind, amount, supplier)
+            for (kind, amount), supplier in zip(demand, suppliers, strict=True)
+            if supplier != node_id
+        }
+
+    @contextmanager
+    def _recharging(self, times: dict[int, int]) -> Iterator[None]:
+        """Refund allocations, each at its time, and charge them with the sharing set in the block."""
+        if not times:
+            yield
+            return
+        is_known, rows = self._find(np.array(list(times)))
+        at_ms = np.array(list(times.values()))[is_known]
+        columns = take(self._live, rows)
+        self._post(columns, at_ms, -1)
+        yield
+        self._label(columns)
+        self._post(columns, at_ms, +1)
+        for name in (PATH, POOL, SHAPE):
+            self._live[name][rows] = columns[name]
+
     def _remove(self, rows: Array) -> None:
+        if originals := self.migrations.originals:
+            for replacement_id in originals.keys() & self._live["allocation_id"][rows].tolist():
+                self.migrations.forget(replacement_id)
         is_kept = np.ones(len(self), np.bool_)
         is_kept[rows] = False
         kept = np.flatnonzero(is_kept)
@@ -278,12 +368,13 @@ class Allocations:
         samples, groups = factorize((rows["node_id"],), len(rows[PATH]))
         nodes = map(decoded.__getitem__, rows["node_id"][samples].tolist())
         rows[POOL] = names.encode([self._labels.site(node)[2] for node in nodes])[groups]
-        classes = names.convert(rows["sites"], lambda sites: tuple(map(itemgetter(1), sites)))
-        samples, groups = factorize((rows["demand"], classes), len(classes))
+        charged = self.migrations.without_shared(rows, names)
+        classes = names.convert(charged["sites"], lambda sites: tuple(map(itemgetter(1), sites)))
+        samples, groups = factorize((charged["demand"], classes), len(classes))
         shapes = [
             tuple([(kind, name, amount) for (kind, amount), name in zip(*pair, strict=True)])
             for pair in zip(
-                map(decoded.__getitem__, rows["demand"][samples].tolist()),
+                map(decoded.__getitem__, charged["demand"][samples].tolist()),
                 map(decoded.__getitem__, classes[samples].tolist()),
                 strict=True,
             )
@@ -293,6 +384,7 @@ class Allocations:
         )
 
     def _post(self, rows: Columns, at_ms: Array | int, sign: int) -> None:
+        rows = self.migrations.without_shared(rows, self._names)
         is_charged = rows[_IS_CHARGED]
         posting = {name: rows[name] for name in _POSTED}
         posting[AT] = np.broadcast_to(at_ms, len(is_charged))

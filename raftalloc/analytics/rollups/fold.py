@@ -47,12 +47,14 @@ from raftalloc.core.model.events import (
     Refused,
     Renewed,
     Resized,
+    RulesSwitched,
     Spared,
     Withdrawn,
 )
 from raftalloc.core.model.operations import RetentionSuspended, TimeConfirmed
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.pricing import CLASS_ATTRIBUTE, effective_times, split_price_class
+from raftalloc.core.model.rules import RULES
 from raftalloc.core.state.quotas.tree import DEFAULT
 
 BATCH_EVENTS_MAX: Final = 30_000
@@ -62,7 +64,7 @@ _SPARE_NAMES: Final = 100_000
 _BATCHED: Final = (Granted, Renewed, Ended)
 _SINGLE: Final = (
     *get_args(SupplyEvent | ReservationEvent | ActivityEvent),
-    *(RetentionSuspended, TimeConfirmed, PricesSet),
+    *(RetentionSuspended, TimeConfirmed, PricesSet, RulesSwitched),
     *(Queued, Withdrawn, Preempting, Spared, Resized, QuotaSet, QuotaDeleted, LeaderTook),
 )
 _CAPACITY_ONLY: Final = tuple(
@@ -247,6 +249,7 @@ class Fold:
                 "knows_gpu_models": self.knows_gpu_models,
                 "skipped": self.skipped,
                 "capacity": self.capacity.save(),
+                "migrations": self.allocations.migrations.save(),
                 "victims": sorted(self.allocations.victims),
                 "allocations": self.allocations.save().pack(),
                 **{name: part.save() for name, part in self._parts().items()},
@@ -260,6 +263,7 @@ class Fold:
         self.waits.load(saved.get("waits", {}))
         self.knows_gpu_models = saved.get("knows_gpu_models", False)
         self._rename(Frame.unpack(saved["allocations"]))
+        self.allocations.migrations.load(saved.get("migrations", {}))
         self.allocations.victims = set(saved.get("victims", ()))
         for name, part in self._parts().items():
             part.load(saved[name])
@@ -283,7 +287,7 @@ class Fold:
         self._batches = [EventBatch(each) for each in _BATCHED]
         if grants.count:
             events = grants.decoder(self.names)
-            self.allocations.grant(events, self.facts)
+            self.allocations.grant(events, self._resizes, self.facts)
             self.capacity.grant(self.now_ms, events, self.names)
             ids = events.numbers("request_id"), events.numbers("allocation_id")
             self.demand.start(events.times, *ids, self.facts)
@@ -292,6 +296,8 @@ class Fold:
                 self._note_missed(events.times[queued_ms < self.complete_from_ms])
         if renewals.count:
             self.allocations.renew(renewals.decoder(self.names))
+        if ends.count and self.allocations.migrations.originals:
+            self.allocations.complete_migrations(ends.decoder(self.names))
         self.allocations.resize(self._resizes)
         self._resizes = []
         if ends.count:
@@ -317,7 +323,7 @@ class Fold:
         if type(event) is QuotaDeleted:
             # A collected quota has no work, but shared the cost of the reservations of `default`.
             return not event.unused or self.reservations.is_owner(DEFAULT)
-        return False
+        return type(event) is RulesSwitched  # It can change the shape of a replacement.
 
     def _apply_event(self, event: Event) -> None:
         at_ms = self.now_ms
@@ -342,6 +348,10 @@ class Fold:
                 self.allocations.victims.discard(event.allocation_id)
             case Resized():
                 self._resizes.append((at_ms, event))
+            case RulesSwitched():
+                migrations = self.allocations.migrations
+                migrations.is_charged_once = RULES[event.version].migration_charged_once
+                self.allocations.share(dict.fromkeys(migrations.originals, at_ms), self._resizes)
             case PricesSet():
                 self.writer.boundaries.price_times = effective_times(event)
             case QuotaSet():

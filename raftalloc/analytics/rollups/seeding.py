@@ -14,7 +14,8 @@ import numpy as np
 
 from raftalloc.analytics.rollups.allocations import GRANT_NAMES, NUMBERS
 from raftalloc.analytics.rollups.fold import Fold
-from raftalloc.analytics.rollups.frames import Columns, Names
+from raftalloc.analytics.rollups.frames import Array, Columns, Names
+from raftalloc.analytics.rollups.migrations import Migrations
 from raftalloc.core import work
 from raftalloc.core.model.events import (
     CORDONED,
@@ -60,7 +61,9 @@ def seed(fold: Fold, state: State, index: int, at_ms: int, chain: bytes) -> None
     rows = state.allocations.live_rows()
     columns = state.allocations.table.columns
     fold.allocations.victims.update(columns["id"][rows[columns["preempt_ms"][rows] > 0]].tolist())
-    for part in fold.in_batches(rows[columns["index"][rows] <= index]):
+    rows = rows[columns["index"][rows] <= index]
+    _seed_migrations(fold.allocations.migrations, state, rows[columns["replaces"][rows] > 0])
+    for part in fold.in_batches(rows):
         batch = AllocationBatch(state, part)
         grants = _to_columns([batch.record(row) for row in range(len(part))], fold.names)
         grants["waited_ms"] = np.array(
@@ -105,6 +108,18 @@ def adopt_inventory(fold: Fold, events: Sequence[Event]) -> None:
             capacity.shortages.change(at_ms, event.request_id, members, members, fold.facts)
     fold.charge_capacity()
     capacity.is_stale = True
+
+
+def _seed_migrations(migrations: Migrations, state: State, replacements: Array) -> None:
+    """Record the migrations of some replacement rows, before those rows are charged."""
+    allocations = state.allocations
+    migrations.is_charged_once = state.rules.migration_charged_once
+    for row in replacements.tolist():
+        replacement_id = allocations.get(row, "id")
+        migrations.originals[replacement_id] = allocations.get(row, "replaces")
+        if shared := set(allocations.parts(row)).difference(state.supplied_parts(row)):
+            kinds = (state.kinds.names[kind] for kind, _, _ in shared)
+            migrations.shared[replacement_id] = tuple(sorted(kinds))
 
 
 def _clear(fold: Fold) -> None:
