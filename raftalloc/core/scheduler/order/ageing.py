@@ -43,7 +43,7 @@ OVERDUE_MAX = 32
 """Maximum overdue requests and metered runs together."""
 EXCESS_INTERVALS_MAX = 2
 """The excess that a kind may have, in ageing intervals of the whole fleet."""
-PROGRESS_INTERVALS = 12
+PROGRESS_INTERVALS = 4
 """Ageing intervals for which a running allocation shows that its line moves. A service may never end."""
 SCAN_MAX = 16
 """A review examines this many of the oldest heads, and as many others in rotation."""

@@ -92,17 +92,17 @@ def test_shorter_request_does_not_inherit_the_rank_of_its_buckets_head():
 
 def test_team_with_long_jobs_does_not_become_overdue_while_it_gets_its_share():
     harness = Harness(node("n1", cpu=2), waiting("first", cpu=2), now_ms=0)
-    harness.submit(waiting("long", duration_ms=6 * HOUR, count=9), waiting("short", count=99))
+    harness.submit(waiting("long", duration_ms=3 * HOUR, count=9), waiting("short", count=99))
     harness.advance_to(13 * HOUR)
     assert not harness.events(Aged)
-    assert start_hours(harness, "long") == [1, 7, 13]
+    assert start_hours(harness, "long") == [1, 4, 7, 10, 13]
 
 
 def test_service_ahead_in_the_line_does_not_starve_a_request():
     harness = Harness(node("n1", cpu=2), waiting("first", cpu=2), now_ms=0)
     harness.submit(waiting("a", duration_ms=0), waiting("a"), waiting("b", count=99))
-    harness.advance_to(14 * HOUR)
-    assert start_hours(harness, "a") == [1, 13]
+    harness.advance_to(6 * HOUR)
+    assert start_hours(harness, "a") == [1, 5]
 
 
 def test_request_held_back_by_its_own_quota_does_not_become_overdue():
