@@ -7,8 +7,7 @@ from collections import Counter
 import pytest
 
 from raftalloc.analytics import ledger as ledgers
-from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED, USED
-from raftalloc.core.codec import entries
+from raftalloc.analytics.ledger import RESERVED, USED
 from raftalloc.core.machine import fold
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
 from raftalloc.core.model.events import LeaderTook
@@ -17,8 +16,11 @@ from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.state.root import State
 from tests.analytics import reference_ledger
+from tests.analytics.ledger_checks import (
+    assert_balanced,
+    build_ledger,
+)
 from tests.analytics.random_logs import random_log
-from tests.analytics.reference_ledger import Ledger, open_ledger
 from tests.core.oracle.budgets import start_of
 from tests.core.support import reservation_walk
 from tests.core.support.commands import allocate, node, reserve
@@ -26,59 +28,6 @@ from tests.core.support.harness import HOUR, MINUTE, Harness
 from tests.core.support.walk import START_MS, Walk
 from tests.marks import campaign
 from tools.support.choices import SeededRandom
-
-
-def totals_from_states(log, from_ms: int, until_ms: int) -> Counter:
-    """Compute (account, kind) -> unit-ms independently, from the state after each entry."""
-    totals: Counter = Counter()
-    state, at_ms = State.genesis(), 0
-    for index, (entry, records) in enumerate(log, 1):
-        add_span(totals, state, max(at_ms, from_ms), min(entry.at_ms, until_ms))
-        fold(state, records, index=index, at_ms=entry.at_ms)
-        at_ms = max(at_ms, entry.at_ms)
-    add_span(totals, state, max(at_ms, from_ms), until_ms)
-    return Counter({key: total for key, total in totals.items() if total})
-
-
-def add_span(totals: Counter, state: State, from_ms: int, to_ms: int) -> None:
-    if to_ms <= from_ms:
-        return
-    matrix = state.fleet.matrix
-    for row in state.fleet.rows_in_order():
-        for column, kind in enumerate(state.kinds.names):
-            capacity, used = int(matrix.capacity[row, column]), int(matrix.used[row, column])
-            held = int(matrix.held[row, column])
-            free = capacity - used - held
-            ready = state.fleet.is_ready[row]
-            for account, amount in (
-                ("capacity", capacity), (USED, used), (RESERVED, held), ("overdrawn", max(0, -free)),
-                (IDLE if ready else OUT_OF_SERVICE, max(0, free)),
-            ):  # fmt: skip
-                totals[account, kind] += amount * (to_ms - from_ms)
-
-
-def build_ledger(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledger:
-    """Build a ledger from the state at `from_ms` and the events up to `until_ms`."""
-    state = State.genesis()
-    rest = list(enumerate(log, 1))
-    while rest and rest[0][1][0].at_ms <= from_ms:
-        index, (entry, records) = rest.pop(0)
-        fold(state, records, index=index, at_ms=entry.at_ms)
-    ledger = Ledger(by, from_ms=from_ms, level=level)
-    open_ledger(ledger, entries.decode_state(entries.encode_state(state)))
-    for _, (entry, records) in rest:
-        if entry.at_ms <= until_ms:
-            ledger.add(entry.at_ms, records)
-    ledger.close(until_ms)
-    return ledger
-
-
-def without_leader_changes(log):
-    """Drop the events after which a ledger, unlike the state, stops counting overdue work."""
-    return [
-        (entry, [each for each in records if type(each.event) is not LeaderTook])
-        for entry, records in log
-    ]
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=6)))
@@ -121,18 +70,6 @@ def test_undrawn_time_is_charged_to_the_owner(settings, activation, reserved_cpu
     lines = build_ledger(cluster.history, ledgers.AGENT, 1000, 10 * HOUR).lines()
     charged = {(line.group, line.account): line.unit_ms for line in lines if line.group}
     assert charged == {("member", USED): HOUR, ("owner", RESERVED): (reserved_cpu_hours - 1) * HOUR}
-
-
-def assert_balanced(log, from_ms: int, until_ms: int) -> None:
-    expected = totals_from_states(log, from_ms, until_ms)
-    for by in GROUPINGS:
-        ledger = build_ledger(without_leader_changes(log), by, from_ms, until_ms)
-        assert ledger.discrepancies() == {}
-        found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
-        found.update({("overdrawn", kind): units for kind, units in ledger.overdrawn.items()})
-        for line in ledger.lines():
-            found[line.account, line.kind] += line.unit_ms
-        assert Counter({key: total for key, total in found.items() if total}) == expected, by
 
 
 KINDS = ("cpu", "memory", "gpu", "api_quota", "api_quota.openai")

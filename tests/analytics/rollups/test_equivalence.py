@@ -6,8 +6,6 @@ from collections import Counter
 
 import pytest
 
-from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
-from raftalloc.analytics.rates import MAX, MAX_GPU, SUM, Rates
 from raftalloc.analytics.rollups import fold as folds
 from raftalloc.analytics.rollups import writer
 from raftalloc.analytics.rollups.capacity.inventory import ANY
@@ -15,16 +13,14 @@ from raftalloc.analytics.rollups.history import HistoryQuery, read_history
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Reader
-from raftalloc.analytics.rollups.report import build_report
 from raftalloc.core import machine
 from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Preempting, Resized, Spared
 from raftalloc.core.state.root import State
+from tests.analytics.ledger_checks import assert_reports_match
 from tests.analytics.random_logs import random_log
-from tests.analytics.rollups.support import fold_log, replay_ledger, stretch_log, totals
+from tests.analytics.rollups.support import fold_log, stretch_log, totals
 from tests.core.support import reservation_walk
 from tests.marks import slow_after_first
-
-PRICES = {("cpu", ""): 3 * 10**12, ("memory", ""): 10**12, ("gpu", ""): 7 * 10**12}
 
 
 def periods(log) -> list[tuple[int, int]]:
@@ -37,19 +33,6 @@ def periods(log) -> list[tuple[int, int]]:
         (early + 1, late + MINUTE_MS + 3),
         (late - 1, late + 2),
     ]
-
-
-def assert_reports_match(log, reader: Reader, spans) -> None:
-    for number, (from_ms, until_ms) in enumerate(spans):
-        for by in GROUPINGS:
-            mode = SUM if by in (KIND, NODE) else (MAX, SUM, MAX_GPU)[number % 3]
-            rates, level = Rates(PRICES, mode), 1 + number % 2
-            expected = replay_ledger(log, by, from_ms, until_ms, level=level, rates=rates)
-            report = build_report(reader, by, from_ms, until_ms, level=level, rates=rates)
-            assert report.lines == expected.lines(), (by, from_ms, until_ms)
-            assert +Counter(report.costs) == +Counter(expected.costs()), (by, mode)
-            assert report.capacity == +expected.capacity
-            assert report.overdrawn == +expected.overdrawn
 
 
 @pytest.mark.parametrize("seed", slow_after_first(range(4)))

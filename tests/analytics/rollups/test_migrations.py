@@ -15,9 +15,8 @@ from raftalloc.core import machine
 from raftalloc.core.model.commands import Migrate, Resize, SwitchRules
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import RULES_VERSION, State
+from tests.analytics.ledger_checks import assert_balanced, assert_reports_match, totals_from_states
 from tests.analytics.rollups.support import NO_LIMITS, MemoryChunks, fold_log, to_blocks, totals
-from tests.analytics.rollups.test_equivalence import assert_reports_match
-from tests.analytics.test_ledger import assert_balanced, totals_from_states
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness
 
