@@ -37,7 +37,7 @@ REPLICA_AGENTS: Final = 2_000
 REPLICA_OPEN_NODES: Final = 120
 """Enough for about 800 tasks."""
 PEAK_AGENTS: Final = 1_000
-REPLICA_SECONDS: Final = 12
+REPLICA_SECONDS: Final = 24
 
 
 def measure(context: Context) -> None:

@@ -60,6 +60,7 @@ def kubernetes(
     """Discover Kubernetes nodes and schedule gated pods.
 
     A pod with the scheduling gate raftalloc.io/allocation waits until its resources are granted.
+    So does a suspended Job with the label raftalloc.io/queue.
     The namespace label raftalloc.io/quota-owner keeps ResourceQuotas and quotas in step.
     The controller keeps no state, and several can run side by side. Runs until Ctrl-C or SIGTERM.
     """

@@ -264,7 +264,7 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
             f"{row.share_millionths / 10_000:.1f}%",
             _format_planned_start(row),
             _format_estimate(row.request.estimate),
-            output.format_amounts(row.request.resources),
+            _format_demand(row.request),
             *(cells[number] for cells in optional.values()),
         )
         for number, row in enumerate(response.rows)
@@ -291,6 +291,12 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
     if response.assumptions and not all(has_range):
         subject = "other estimates" if any(has_range) else "estimates"
         output.print_line(f"{subject} assume: " + "; ".join(response.assumptions))
+
+
+def _format_demand(request: types_pb2.Allocation) -> str:
+    """Format the amounts of one member, and the number of members if several wait."""
+    amounts = output.format_amounts(request.resources)
+    return f"{amounts} ({request.waiting_count} members)" if request.waiting_count > 1 else amounts
 
 
 def _format_estimate(estimate: types_pb2.StartEstimate) -> str:

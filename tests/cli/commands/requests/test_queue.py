@@ -60,3 +60,9 @@ def test_list_shows_the_likely_range(fake_cluster, raftalloc):
     request = types_pb2.Allocation(id=7, estimate={"unknown": "NOTHING_ENDS", "likely": likely})
     fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": request}]))
     assert "likely 1970-01-01 00:01:00Z to 00:05:00Z" in raftalloc("queue", "list").stdout
+
+
+def test_list_shows_how_many_members_wait(fake_cluster, raftalloc):
+    request = types_pb2.Allocation(id=7, resources={"cpu": 1000}, waiting_count=2)
+    fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": request}]))
+    assert "cpu=1 (2 members)" in raftalloc("queue", "list").stdout
