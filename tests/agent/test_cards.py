@@ -58,6 +58,7 @@ def test_cards_follow_a_resize_and_a_migration(manager):
     assert allocation.cuda_visible_devices == "7"
 
 
+@pytest.mark.slow
 def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog):
     cards[:] = [
         Card("GPU-a", used_mib=78_000),

@@ -66,6 +66,7 @@ def rules_version(request, monkeypatch):
     return version
 
 
+@pytest.mark.slow
 def test_settings_survive_every_order_and_a_restart(rules_version, run, tmp_path):
     updates = [
         agent_report(capacity={"cpu": 1000, "disk": 0, "gpu": 0}, attributes={"pool": "secure"}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from raftalloc.analytics.series import STEPS_MAX, Series
 SPANS = st.lists(st.tuples(st.integers(0, 5_000), st.integers(0, 1_000)), min_size=1, max_size=30)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10**12), SPANS)
 def test_each_step_holds_its_integral(origin_ms, spans):
     series = Series(origin_ms)

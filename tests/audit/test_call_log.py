@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ def total(envelopes):
     return sum(1 + each.command.suppressed for each in envelopes)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 30)), max_size=400))
 def test_report_is_bounded_and_counts_every_call(calls):
     tally = CallTally()

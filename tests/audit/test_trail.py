@@ -147,6 +147,7 @@ def test_retention_during_a_read_fails_it_instead_of_skipping_records(run, monke
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 def test_search_for_settings_reads_no_block_of_grants(run, monkeypatch, reverse):
     async def scenario():

@@ -138,6 +138,7 @@ def test_faults_between_records_are_located(lines, authority, change, problem, l
     assert (error.problem, error.line) == (problem, line)
 
 
+@pytest.mark.slow
 @given(data=st.data())
 def test_any_changed_byte_is_found_on_its_line(lines, authority, data):
     at = data.draw(st.integers(0, len(lines) - 1))

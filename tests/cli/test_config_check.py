@@ -48,6 +48,7 @@ def test_a_cluster_that_is_down_can_be_repaired_but_not_shrunk(check):
     assert "raftalloc replica remove n3" in check(current=3, members=None, new=2, code=2)
 
 
+@pytest.mark.slow
 def test_a_change_that_would_stop_every_replica_is_named(check):
     same = {"current": 3, "members": None, "new": 3, "code": 2}
     assert "cluster.id cannot change" in check(**same, cluster={"id": "b"})

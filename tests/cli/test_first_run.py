@@ -16,6 +16,7 @@ from raftalloc.cli.output import Exit
 from raftalloc.config import find_client_tls
 
 
+@pytest.mark.slow
 def test_empty_cluster_suggests_a_registration(cli):
     for demand, problem, remedy in (
         ("cpu=1", "no node with cpu is registered", "raftalloc node register"),
@@ -28,6 +29,7 @@ def test_empty_cluster_suggests_a_registration(cli):
     assert "add --provider" in cli("node register llm api_quota=5", Exit.FAILURE).stderr
 
 
+@pytest.mark.slow
 def test_names_are_printed_as_typed(cli):
     cli("node register box cpu=4")
     agent, workflow = "job:fire:1", "[b]a:x:b\\"
@@ -54,6 +56,7 @@ def test_events_name_enums_and_mark_automatic_quotas(cli):
     assert "automatically" not in explicit
 
 
+@pytest.mark.slow
 def test_mistyped_names_get_suggestions(cli):
     cli("node register worker-1 cpu=4")
     cli("quota set research cpu=2")
@@ -70,6 +73,7 @@ def test_mistyped_names_get_suggestions(cli):
     assert "did you mean" not in cli("node show zzz", Exit.FAILURE).stderr
 
 
+@pytest.mark.slow
 def test_kubectl_style_commands_work(cli):
     cli("node register box cpu=4")
     for line in ("get nodes -o json", "-ojson node status", "node ls -o=json", "--json get nodes"):
@@ -165,6 +169,7 @@ def test_full_node_names_its_holders(cli):
     assert "forgotten (2, no lease)" in cli("submit cpu=1", Exit.FAILURE).stderr
 
 
+@pytest.mark.slow
 def test_ordinary_spellings_are_granted(cli):
     cli("node register box cpu=64 memory=64Gi --gpu L4:1 -a zone=eu -a speed=2.55")
     cli("node register llm --provider api_quota.openai=900")

@@ -157,6 +157,7 @@ def test_environment_names_endpoints(fake_cluster, raftalloc, monkeypatch):
     assert seen == [("127.0.0.1:9001", "127.0.0.1:9002")]
 
 
+@pytest.mark.slow
 def test_unreachable_cluster_error_suggests_status(tmp_path, raftalloc, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with socket.socket() as closed:  # Bound, but not listening.
@@ -174,6 +175,7 @@ def test_malformed_endpoint_is_a_usage_error(raftalloc):
     assert "nonsense" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_script_is_generated(shell):
     environment = {**os.environ, "_RAFTALLOC_COMPLETE": f"source_{shell}"}
@@ -215,6 +217,7 @@ def test_durations_show_their_two_largest_units(length_ms, words):
     assert output.format_duration(length_ms) == words
 
 
+@pytest.mark.slow
 def test_main_module_is_runnable():
     result = subprocess.run(
         [sys.executable, "-m", "raftalloc.cli.main", "--version"],

@@ -128,6 +128,7 @@ def test_every_key_takes_effect_on_a_cluster(run, monkeypatch):
         cli("down")
 
 
+@pytest.mark.slow
 def test_embedded_replica_applies_an_edited_file(run):
     async def scenario():
         async with ResourceManager(split_files()) as manager:

@@ -19,6 +19,8 @@ from tests.core.support.replay_log import replay
 from tests.core.support.walk import Walk
 from tools.support.choices import SeededRandom
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -40,7 +42,6 @@ def log(walk):
     return [entries.encode_entry(entry) for entry in walk.harness.entries]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hash_seed", ["0", "1", "random"])
 def test_another_process_computes_the_same_digests(log, walk, hash_seed, tmp_path):
     file = tmp_path / "log"
@@ -64,7 +65,6 @@ def test_hash_chain_covers_the_last_entry(log):
     assert replay(log)[0] != replay(log[:-1])[0]
 
 
-@pytest.mark.slow
 def test_snapshot_plus_log_tail_equals_the_whole_log(log):
     """Restore at several indexes, fold some entries, then apply the rest."""
     states, folded = [State.genesis()], []
@@ -84,7 +84,6 @@ def test_snapshot_plus_log_tail_equals_the_whole_log(log):
         assert entries.encode_state(follower) == entries.encode_state(states[-1])
 
 
-@pytest.mark.slow
 def test_renaming_nodes_changes_no_decision(log):
     renamed = [packed.replace(b"\xa2n1", b"\xa2x1").replace(b"\xa2n2", b"\xa2a9") for packed in log]
     state, other = State.genesis(), State.genesis()

@@ -122,6 +122,7 @@ def test_cancelling_a_standing_reservation_allows_a_plan(rules):
     assert harness.values(Promised, "request_id") == [waiting.subject]
 
 
+@pytest.mark.slow
 @all_rules
 def test_cancelling_a_preemptor_lets_its_victim_pass_a_plan(rules):
     settings = c.SetQueue(
@@ -143,6 +144,7 @@ def test_cancelling_a_preemptor_lets_its_victim_pass_a_plan(rules):
     assert harness.values(Granted, "agent_id").count("victim") == 2
 
 
+@pytest.mark.slow
 @all_rules
 def test_plan_that_counts_on_another_requests_victims(rules):
     settings = c.SetQueue(preemption=c.LOWER_PRIORITY, grace_ms=MINUTE, min_run_ms=0)
@@ -157,6 +159,7 @@ def test_plan_that_counts_on_another_requests_victims(rules):
     assert len(harness.events(Promised)) == 2
 
 
+@pytest.mark.slow
 @all_rules
 def test_claim_that_replaces_a_plan_frees_the_planned_node(rules):
     settings = c.SetQueue(preemption=c.LOWER_PRIORITY, grace_ms=MINUTE, min_run_ms=10 * SECOND)

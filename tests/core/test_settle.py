@@ -38,6 +38,7 @@ def test_rules_2_still_grant_draws_from_a_spent_budget():
     assert len(harness.events(Granted)) == 60
 
 
+@pytest.mark.slow
 def test_rules_2_leave_an_endless_draw_pending_until_its_budget_renews():
     harness = budgeted_reservation(rules=2)
     harness.submit(REQUEUED)
@@ -48,6 +49,7 @@ def test_rules_2_leave_an_endless_draw_pending_until_its_budget_renews():
     assert harness.state.live_count() == 1
 
 
+@pytest.mark.slow
 def test_rules_2_finish_a_long_chain_of_preemptions_in_one_entry():
     harness = budgeted_reservation(rules=2, replicas=None)
     harness.submit(allocate(cpu=4, protected=True, reservation_id=1, duration_ms=MINUTE))
@@ -75,6 +77,7 @@ def test_admission_is_bounded_when_planning_never_converges(monkeypatch):
     assert harness.values(Granted, "request_id") == [1, 2]
 
 
+@pytest.mark.slow
 def test_request_preempted_after_a_burst_waits_for_a_full_refill():
     harness = Harness(
         node("n", cpu=8),

@@ -44,6 +44,7 @@ def preempt(manager, grace):
 
 
 class TestCancellation:
+    @pytest.mark.slow
     @pytest.mark.parametrize("uses_acquire", [True, False])
     def test_cancelled_task_group_leaves_nothing(self, run, make, uses_acquire):
         """Tasks are cancelled at every stage: unsent, in flight, waiting and holding."""
@@ -106,6 +107,7 @@ class TestReplay:
             manager.acquire(**options)
         assert manager.allocations_of("a") == []
 
+    @pytest.mark.slow
     def test_live_allocation_gets_a_fresh_lease(self, manager):
         options = {"agent_id": "a", "idempotency_key": "task-1", "lease_ttl": "1h"}
         (first,) = submit(manager, **options).granted.allocations
@@ -142,6 +144,7 @@ class TestWaiting:
 
         manager.run(asyncio.wait_for(scenario(manager.asynchronous), WAIT_TIMEOUT_S))
 
+    @pytest.mark.slow
     def test_live_waiter_queues_again_after_a_lapse(self, manager, monkeypatch):
         monkeypatch.setattr(manager.client.allocator, "renew_wait", AsyncMock())
 
@@ -225,6 +228,7 @@ class TestLoss:
 
 
 class TestPlacement:
+    @pytest.mark.slow
     def test_options_override_the_best_fit(self, manager):
         manager.register_node("here", {"cpu": 8}, attributes={"hostname": os.uname().nodename})
         manager.register_node("pooled", {"cpu": 8}, attributes={"pool": "batch"})

@@ -91,17 +91,20 @@ def test_number_of_kinds_is_limited(manager):
         manager.register_node("more", {"another": 1})
 
 
+@pytest.mark.slow
 def test_export_applies_without_changes(manager, tmp_path):
     (tmp_path / "export.yaml").write_text(manager.export_config())
     assert not manager.apply_config(tmp_path / "export.yaml")
 
 
+@pytest.mark.slow
 def test_budget_limits_a_custom_kind(manager):
     manager.set_quota("tester", {}, budgets={"browser": "1h/day"})
     with pytest.raises(Rejected, match="budget"):
         manager.acquire(browser=1, agent_id="tester_1", duration="2h")
 
 
+@pytest.mark.slow
 def test_unused_kinds_make_room_for_new_ones(manager):
     room = KINDS_MAX - len(BASE_KINDS) - 2
     for batch in ("first", "second", "third"):

@@ -44,6 +44,7 @@ def test_replacement_is_granted_before_the_original_ends(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_drain_counts_moving_and_staying_allocations(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -124,6 +124,7 @@ def test_wait_moved_reports_an_earlier_migration(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadline", ["10m", "1ms"])
 def test_release_also_releases_the_replacement(run, embedded, deadline):
     async def scenario():

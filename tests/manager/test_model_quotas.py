@@ -21,6 +21,7 @@ def manager(embedded, tmp_path):
         yield manager
 
 
+@pytest.mark.slow
 def test_limit_shows_in_usage_rejections_and_explanations(manager):
     held = [manager.acquire(gpu=1, agent_id="team_1") for _ in range(2)]
     assert [each.node_id for each in held] == ["small", "big"]

@@ -22,6 +22,8 @@ from tests.server.support.cluster import running_cluster
 from tests.server.support.lossy_proxy import LossyProxy
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 HOLD = {"cpu": 1, "lease_ttl": "1h"}
 """No renewal reveals a change during a test."""
 
@@ -89,7 +91,6 @@ def serve(run, free_ports):
     return lambda scenario: run(main(scenario))
 
 
-@pytest.mark.slow
 def test_later_grants_are_followed_without_a_message(serve, messages):
     async def scenario(served):
         manager = await served.connect()
@@ -183,7 +184,6 @@ def test_call_ends_once_nothing_is_held(serve, monkeypatch):
     serve(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["limits.watchers", "--watchers"])
 def test_reached_limit_is_named_and_clients_fall_back(serve, caplog, limit):
     async def scenario(served):
@@ -234,7 +234,6 @@ class BlackHole(LossyProxy):
                 writer.write(chunk)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_notice_arrives_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch, is_waiting
@@ -257,7 +256,6 @@ def test_notice_arrives_after_the_connection_dies_silently(
     serve(scenario)
 
 
-@pytest.mark.slow
 def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch
 ):
@@ -279,7 +277,6 @@ def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut off", "stopped"])
 def test_failover_loses_no_notice_or_grant(run, tmp_path, free_ports, monkeypatch, fault):
     async def scenario():

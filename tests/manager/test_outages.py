@@ -9,6 +9,8 @@ from raftalloc import ResourceRequest
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, usage_pb2
 from raftalloc.errors import Forbidden, InvalidRequest
 
+pytestmark = pytest.mark.slow
+
 REQUEST = ResourceRequest(agent_id="a", workflow_id="w", resources={"cpu": 1})
 
 

@@ -19,6 +19,7 @@ def allocate(manager, agent_id, cpu):
     return manager.allocate_resources(ResourceRequest(agent_id=agent_id, resources={"cpu": cpu}))
 
 
+@pytest.mark.slow
 def test_pool_is_created_changed_and_deleted(manager):
     created = manager.create_pool("p", {"cpu": 8}, devices=["T4"], max_nodes=3, policy="spread")
     assert (created.policy, created.elastic.resources) == (Policy.SPREAD, {"cpu": 8, "gpu": 1})
@@ -51,6 +52,7 @@ def test_concurrent_updates_keep_each_others_settings(manager, monkeypatch):
     assert (pool.policy, pool.dedicated_to) == (Policy.SPREAD, ("audit",))
 
 
+@pytest.mark.slow
 def test_move_reports_misplaced_work(manager, caplog):
     work = allocate(manager, "web_1", 2)
     booked = manager.reserve_resources("w", "+1h", "1h", {"cpu": 1})
@@ -88,6 +90,7 @@ def test_bad_argument_is_named(manager, call, field):
     assert error.value.field == field
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("agent_id", "target"), [("web_1", "z"), ("auditor_1", "closed0")])
 def test_rebalance_uses_only_the_pools_that_are_open_to_an_allocation(manager, agent_id, target):
     manager.set_quota("audit", {})
@@ -101,6 +104,7 @@ def test_rebalance_uses_only_the_pools_that_are_open_to_an_allocation(manager, a
     assert [move.to_node for move in manager.rebalance().moves] == [target]
 
 
+@pytest.mark.slow
 def test_resource_manager_module_reports_percent(tmp_path):
     with resource_manager.ResourceManager(data_dir=str(tmp_path)).sync as manager:
         manager.register_node("n1", {"cpu": 8}, attributes={"pool": "p"})

@@ -59,6 +59,7 @@ def test_allocation_is_resized_in_place(run, embedded):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_preemptor_starts_when_its_victim_releases(run, embedded):
     async def scenario():
         async with embedded() as manager:

@@ -94,6 +94,7 @@ def test_longest_configured_prefix_matches_from_rules_2(agent, derived, expected
     assert match_agent_type(harness.state, command, derived) == command
 
 
+@pytest.mark.slow
 def test_batches_reservations_and_rate_limits_follow_quota_changes(session):
     async def scenario(manager):
         async def granted():

@@ -123,6 +123,7 @@ def test_invalid_limit_names_the_field(manager, arguments, field):
     assert invalid.value.field.endswith(field)
 
 
+@pytest.mark.slow
 def test_invalid_arguments_take_and_refund_nothing(manager, name):
     manager.set_rate_limit(name, tokens="100/day")
     limiter = manager.rate_limiter(name)
@@ -179,6 +180,7 @@ def test_only_provider_errors_open_the_breaker(manager, name, error, state):
     assert manager.get_rate_limit(name).breaker_state == state
 
 
+@pytest.mark.slow
 def test_abandoned_permit_costs_its_estimate(manager, name):
     manager.set_rate_limit(name, tokens="100/day")
     manager.rate_limiter(name).acquire(tokens=30)

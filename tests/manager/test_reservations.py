@@ -28,6 +28,7 @@ def test_rejection_reports_the_earliest_start(manager):
     assert manager.reserve_resources("c", "+10m", "1h", {"cpu": 99}).earliest_start is None
 
 
+@pytest.mark.slow
 def test_series_lists_its_occurrences(manager, caplog):
     manager.reserve_resources("busy", "now", "2d", nodes=2)
     series = manager.reserve_resources("w", duration="1h", resources={"cpu": 1}, cron="@daily")

@@ -85,6 +85,7 @@ def test_reservation(session):
     session(scenario)
 
 
+@pytest.mark.slow
 def test_monitoring(session):
     async def scenario(manager):
         await manager.allocate_resources(REQUEST)

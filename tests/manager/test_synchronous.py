@@ -68,6 +68,7 @@ def test_timeline_lists_the_events_of_a_workflow_in_order(embedded):
             manager.get_timeline("w", limit=0)
 
 
+@pytest.mark.slow
 def test_queue_settings_can_be_changed_and_read(embedded):
     with embedded().sync as manager:
         manager.set_queue(order="fifo")

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 GROUPINGS = ("team", "agent_type", "agent", "workflow", "node", "kind", "cause")
 
 
+@pytest.mark.slow
 def test_report_attributes_usage_and_cost(run, tmp_path):
     async def scenario():
         async with ResourceManager(data_dir=str(tmp_path)) as manager:

@@ -268,6 +268,7 @@ def test_heartbeats_carry_cluster_time(tmp_path: Path, run_virtual: Run):
     run_virtual(scenario())
 
 
+@pytest.mark.slow
 def test_oversized_entry_is_rejected_and_the_next_accepted(tmp_path: Path, run_virtual: Run):
     async def scenario() -> None:
         cluster = SimulatedCluster(tmp_path, 3)

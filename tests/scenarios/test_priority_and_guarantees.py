@@ -18,6 +18,8 @@ from raftalloc.core.model.events import (
 )
 from tests.scenarios.steps import START_MS, Operator
 
+pytestmark = pytest.mark.slow
+
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 AFTER_GRACE = 5 * MINUTE + 30
 TWO_NODES = "register n1 cpu=8\nregister n2 cpu=8"
@@ -40,7 +42,6 @@ def test_large_request_starts_behind_holders_without_durations():
     assert cluster.times(Granted, agent_id="big_1") == [90 * MINUTE]
 
 
-@pytest.mark.slow
 def test_large_request_starts_behind_its_quota():
     """kubernetes-sigs/kueue#8309."""
     cluster = Operator("""
@@ -80,7 +81,6 @@ def test_identical_overdue_requests_wait_for_one_generation_of_holders(requests,
     assert cluster.state.pending_count() == 1
 
 
-@pytest.mark.slow
 def test_array_stops_holding_a_node_whose_holder_never_ends():
     cluster = Operator("""
         register n1 cpu=4
@@ -175,7 +175,6 @@ def test_owner_reclaims_a_gpu_although_it_also_needs_a_core():
     assert cluster.times(Granted, agent_id="owner_1") == [AFTER_GRACE]
 
 
-@pytest.mark.slow
 def test_reclaim_serves_a_whole_array_in_one_grace_period():
     """apache/yunikorn-core#759."""
     cluster = Operator("""
@@ -431,7 +430,6 @@ def test_explain_names_the_cause(cause):
     assert words in cluster.explain(outcome.subject)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["register n1 cpu=4", "register n1 cpu=64\nquota team cpu=4"])
 @pytest.mark.parametrize(
     "earlier", ["advance 1s", "submit cpu=1 --agent team_1 -p low --duration 3h"]

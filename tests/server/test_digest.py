@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.client import Client
 from raftalloc.core.codec.entries import content_digest
@@ -9,6 +11,8 @@ from raftalloc.server.embedded import open_embedded
 from raftalloc.service.fsm import snapshotter
 from raftalloc.service.fsm.snapshotter import Snapshotter
 from tests.server.support.calls import allocate_request, register
+
+pytestmark = pytest.mark.slow
 
 
 def test_digest_describes_its_index_although_a_grant_overtakes_it(tmp_path, run, monkeypatch):

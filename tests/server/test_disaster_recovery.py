@@ -29,6 +29,8 @@ from tests.integrations.export.scenarios import (
 from tests.keys import FIRST, MARK, SECOND, file_contents, files_with_plaintext
 from tests.server.support.restore import restore_embedded
 
+pytestmark = pytest.mark.slow
+
 
 async def write_history(directory, config=None, hours_later=0):
     """Write on both sides of a snapshot, and return the allocations, the last of which is live."""
@@ -105,7 +107,6 @@ def test_everything_is_kept_and_the_source_is_untouched(run, tmp_path, history, 
     run(scenario())
 
 
-@pytest.mark.slow
 def test_entries_that_only_the_raft_log_holds_are_applied(run, tmp_path, history, survivor):
     expected, _ = restore_embedded(survivor, tmp_path / "whole")
     shutil.rmtree(survivor / "events")
@@ -114,7 +115,6 @@ def test_entries_that_only_the_raft_log_holds_are_applied(run, tmp_path, history
     assert result.blocks == expected.blocks
 
 
-@pytest.mark.slow
 def test_events_alone_restore_with_a_warning(tmp_path, history, survivor):
     (segment,) = survivor.glob("raft/*.wal")
     segment.write_bytes(b"damaged" + segment.read_bytes()[7:])
@@ -127,7 +127,6 @@ def test_events_alone_restore_with_a_warning(tmp_path, history, survivor):
     assert "no Raft log" in result.warnings[0]
 
 
-@pytest.mark.slow
 def test_damaged_rollups_are_rebuilt(run, tmp_path, survivor):
     (survivor / "rollups/rollups-plain.db").write_bytes(b"damaged" * 1000)
     result, restored = restore_embedded(survivor, tmp_path / "new")
@@ -140,7 +139,6 @@ def test_damaged_rollups_are_rebuilt(run, tmp_path, survivor):
     run(scenario())
 
 
-@pytest.mark.slow
 def test_rollups_outlive_the_events_in_an_offline_backup(run, tmp_path, survivor):
     async def age():
         async with replica(survivor, hours_later=24 * 9) as client:
@@ -160,7 +158,6 @@ def test_rollups_outlive_the_events_in_an_offline_backup(run, tmp_path, survivor
     run(scenario())
 
 
-@pytest.mark.slow
 def test_repeated_restores_never_reuse_ids_tokens_or_indexes(run, tmp_path, history, survivor):
     issued, source = history[1][-1], survivor
     for name in ("first", "again", "of-a-restore"):
@@ -174,7 +171,6 @@ def test_repeated_restores_never_reuse_ids_tokens_or_indexes(run, tmp_path, hist
         issued, source = new, restored
 
 
-@pytest.mark.slow
 def test_clock_behind_an_earlier_restore_is_reported(run, tmp_path, survivor):
     ahead, restored = restore_embedded(survivor, tmp_path / "a", clock=ShiftedClock(24))
     result, restored = restore_embedded(restored, tmp_path / "b")
@@ -182,7 +178,6 @@ def test_clock_behind_an_earlier_restore_is_reported(run, tmp_path, survivor):
     assert run(allocate_in(restored)).fencing_token > ahead.restore_index + BLIND_JUMP
 
 
-@pytest.mark.slow
 def test_lost_allocations_and_cursors_are_reported(run, tmp_path, history, survivor):
     result, restored = restore_embedded(survivor, tmp_path / "new")
     lost = run(allocate_in(survivor))
@@ -215,7 +210,6 @@ def test_lost_allocations_and_cursors_are_reported(run, tmp_path, history, survi
     run(scenario())
 
 
-@pytest.mark.slow
 def test_archive_files_with_lost_entries_are_set_aside(run, tmp_path, survivor):
     archive = Archive(tmp_path / "archive")
     archive.path.mkdir()
@@ -236,7 +230,6 @@ def test_archive_files_with_lost_entries_are_set_aside(run, tmp_path, survivor):
     assert find_gaps(archive.segments()) == []
 
 
-@pytest.mark.slow
 def test_encrypted_directory_needs_its_key_and_stays_encrypted(run, tmp_path):
     def keyed(directory, name):
         return config_with(directory, encryption=Encryption(key_file=str(tmp_path / name)))
@@ -257,7 +250,6 @@ def test_encrypted_directory_needs_its_key_and_stays_encrypted(run, tmp_path):
     assert result.decrypted_directories == (str(restored),)
 
 
-@pytest.mark.slow
 def test_new_volume_is_accepted(run, tmp_path, survivor):
     (tmp_path / "new/local/lost+found").mkdir(parents=True)
     inode = (tmp_path / "new/local").stat().st_ino

@@ -428,6 +428,7 @@ def test_read_watch_and_history_agree(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_status_snapshot_and_single_replica_admin_errors(tmp_path, run):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:

@@ -130,6 +130,7 @@ def test_second_daemon_reports_the_pid_that_holds_the_directory(tmp_path, free_p
         assert http_get(ports[2], "readyz")[0] == 200
 
 
+@pytest.mark.slow
 def test_longest_election_timeout_starts(tmp_path, free_ports, run):
     config = write_config(tmp_path, free_ports(3))
     timing = "[raft]\nheartbeat_ms = 10000\nelection_min_ms = 60000\nelection_max_ms = 120000\n"

@@ -43,6 +43,7 @@ async def register(client, node_id):
     await client.fleet.register_node(request)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("observer", "owner", "method"), FAULTS)
 def test_replica_survives_and_watchers_miss_nothing(
     run, tmp_path, monkeypatch, caplog, observer, owner, method

@@ -67,6 +67,7 @@ def test_full_volume_loses_its_oldest_backups_only(volume):
     assert write_pruning(volume / "6.backup", 2 * MIB) == ["2.backup", "3.backup", "4.backup"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keyring", [NO_ENCRYPTION, FIRST])
 def test_newest_intact_backup_is_never_pruned(volume, keyring):
     for number in (1, 2, 3):

@@ -20,6 +20,8 @@ from raftalloc.system import SystemDisk, SystemSpawn
 if TYPE_CHECKING:
     from tests.conftest import Run
 
+pytestmark = pytest.mark.slow
+
 
 def test_dead_store_process_fails_later_calls(tmp_path: Path, run: Run):
     async def scenario() -> None:
@@ -77,7 +79,6 @@ def test_open_failure_reports_its_cause(tmp_path: Path, run: Run):
     run(scenario())
 
 
-@pytest.mark.slow
 def test_new_process_waits_for_the_old_one_to_release_the_lock(tmp_path: Path, run: Run):
     async def scenario() -> None:
         old = RocksStore(SystemDisk(), str(tmp_path))

@@ -82,6 +82,7 @@ def test_a_rejection_is_not_an_error(tmp_path, receiver, span, run):
     assert {each.attributes["raftalloc.rejection.code"] for each in path} == {code}
 
 
+@pytest.mark.slow
 def test_an_outage_is_an_error(tmp_path, receiver, span, run):
     async def scenario(client, replica):
         await replica.close()
@@ -111,6 +112,7 @@ def test_a_malformed_context_starts_a_new_trace(tmp_path, receiver, provider, ru
     run(with_client(tmp_path, scenario))
 
 
+@pytest.mark.slow
 def test_a_failing_sampler_is_counted_and_fails_no_call(tmp_path, provider, run, monkeypatch):
     monkeypatch.delenv("RAFTALLOC_STRICT_OBSERVERS")
     provider.sampler = Mock(should_sample=Mock(side_effect=RuntimeError("broken sampler")))

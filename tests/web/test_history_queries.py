@@ -22,6 +22,7 @@ from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
 from tests.web.support import call_llm
 
 
+@pytest.mark.slow
 def test_tenant_sees_its_own_balance_of_an_ancestors_workflow_budget_and_nothing_else():
     async def scenario(harness):
         risk, trading = await two_tenants(harness)

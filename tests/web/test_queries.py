@@ -67,6 +67,7 @@ def test_node_columns_agree_with_messages_and_the_summary_spans_pages(monkeypatc
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_queue_search_pages_through_every_match(monkeypatch):
     for name, value in (("ROWS", 2), ("SEARCH_PAGE_SIZE", 3), ("SEARCH_PAGES_MAX", 2)):
         monkeypatch.setattr(scheduling, name, value)

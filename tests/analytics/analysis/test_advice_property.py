@@ -17,6 +17,8 @@ from tests.core.support.commands import allocate, node, quota
 from tests.marks import campaign, slow_after_first
 from tests.replay.counterfactual.support import START_MS, MemoryLog
 
+pytestmark = pytest.mark.slow
+
 GB = 1024
 END = 2 * HOUR
 MODELS = {"batch": "", "train": "A100", "infer": "T4"}
@@ -134,7 +136,6 @@ def test_advice_is_safe_and_finds_what_was_planted(seeds):
         assert results.count(True) >= 9 * results.count(False)
 
 
-@pytest.mark.slow
 def test_removal_delays_nothing_in_a_running_or_a_rebuilt_cluster():
     # The first five have close placements or fair shares, which other fleet totals would tip.
     for seed in (29, 85, 112, 213, 322, *range(400, 400 + campaign(short=0, long=300))):

@@ -99,6 +99,7 @@ def test_lightly_used_nodes_are_spare_unless_their_work_has_constraints(constrai
     assert len(removals(held(nodes(8, attributes=(("a", "b"),)), job))) == spare
 
 
+@pytest.mark.slow
 def test_a_node_that_the_forecast_needs_stays():
     log = RecordedLog(*nodes(6))
     for day in range(10):
@@ -236,6 +237,7 @@ def test_a_raised_limit_fits_the_nodes_that_stay(count, increase, spare):
     assert (causes(log)[0].increase, len(removals(log))) == (increase, spare)
 
 
+@pytest.mark.slow
 def test_a_burst_beyond_the_reviews_keeps_exact_totals_and_its_largest_request():
     log = held([*nodes(1), quota("a", cpu=8000)], allocate(cpu=8000), until=1)
     for size in range(1, 81):

@@ -115,6 +115,7 @@ def test_a_long_forecast_keeps_its_trend_and_says_how_far_it_was_tested():
     assert result.horizon_backtest.hours == 12 * 24
 
 
+@pytest.mark.slow
 def test_the_error_at_the_horizon_equals_refitting_at_each_origin():
     values, origins = generate("weekly"), (336, 360, 384)
     forecasts = [Forecaster(values[:each]).forecast(120).mean[-24:] for each in origins]

@@ -184,6 +184,7 @@ def growth():
     return log
 
 
+@pytest.mark.slow
 def test_trends_report_the_growth_without_the_daily_cycle(growth):
     response = growth.analyze(trends, pb.TrendsRequest(kind="cpu"))
     assert response.trends[1].change_per_day == pytest.approx(2)

@@ -82,6 +82,7 @@ def test_each_step_of_a_series_equals_its_own_total(walk):
             assert [row[1:] for row in series if row.start_ms == start_ms] == expected
 
 
+@pytest.mark.slow
 def test_pending_demand_equals_the_queue_of_the_state(walk):
     log, reader = walk
     state, expected = State.genesis(), Counter()

@@ -327,6 +327,7 @@ def test_rejection_fails_new_watchers_first(run: Run, replicas: Any, error: Exce
     run(scenario())
 
 
+@pytest.mark.slow
 def test_new_and_existing_watchers_leave_a_silent_replica(
     run: Run, replicas: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -350,6 +351,7 @@ def test_new_and_existing_watchers_leave_a_silent_replica(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_each_watcher_has_its_own_timeout(run: Run, replicas: Any) -> None:
     async def scenario() -> None:
         async with replicas(1) as cluster, Client([cluster[0].address], timeout=60) as client:

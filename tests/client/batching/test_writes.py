@@ -251,6 +251,7 @@ def test_rejected_batch_is_retried_as_individual_calls(tmp_path: Path, run: Run)
     run(scenario())
 
 
+@pytest.mark.slow
 def test_queued_calls_are_sent_after_an_internal_error(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:

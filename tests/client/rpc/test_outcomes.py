@@ -120,6 +120,7 @@ def test_expired_session_after_a_lost_response_is_not_replaced(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_opening_a_session_respects_the_call_deadline(
     run: Run, replicas: Any, fail: Callable[..., Any]
 ) -> None:

@@ -182,6 +182,7 @@ def test_timeout_reports_whether_the_call_may_have_been_applied(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_refused_connection_is_unavailable(
     run: Run, free_ports: Callable[[int], list[int]]
 ) -> None:

@@ -137,6 +137,7 @@ def test_stream_responds_in_order(run: Run, replicas: Any) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_stream_batches_requests_and_bounds_messages_in_flight(run: Run, replicas: Any) -> None:
     async def scenario() -> None:
         received: list[Any] = []

@@ -14,6 +14,7 @@ from tests.core.support.budgets import set_quota, spent
 counts = st.lists(st.integers(0, 3) | st.integers(0, 1 << 60), min_size=13, max_size=13)
 
 
+@pytest.mark.slow
 @given(counts, counts)
 def test_packed_bills_behave_like_lists(a, b):
     pairs, x, y = list(zip(a, b, strict=True)), bills.pack(a), bills.pack(b)

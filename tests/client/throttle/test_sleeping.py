@@ -66,6 +66,7 @@ def test_a_sleeper_writes_nothing_even_if_woken_in_vain():
     assert passed(call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_frozen", "seconds"), [(False, 3), (True, 8)])
 def test_dead_sleepers_do_not_stall_the_others(is_frozen, seconds):
     cluster = Cluster(requests="10/s", burst={"requests": 1})

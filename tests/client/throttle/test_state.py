@@ -167,6 +167,7 @@ def open_breaker():
     return cluster
 
 
+@pytest.mark.slow
 def test_probes_are_shared_and_a_dead_prober_is_replaced():
     cluster = open_breaker()
     greedy(cluster, 8, duration=1000)
@@ -211,6 +212,7 @@ def test_simultaneous_429s_pause_everyone_and_cut_the_rate_once():
     assert 6 <= cluster.now < 6.2
 
 
+@pytest.mark.slow
 def test_at_most_ten_draws_per_second_and_none_when_idle():
     cluster = Cluster(requests="1000000/s")
     client = cluster.client()
@@ -279,6 +281,7 @@ def test_deleting_the_limit_fails_its_waiters():
     assert client.state.next_poll(client.now) == math.inf
 
 
+@pytest.mark.slow
 def test_fallback_shares_admit_their_rate_until_the_lease_ends():
     cluster = Cluster(requests="20/s", fallback_percent=20, fallback_clients=2)
     greedy(cluster, 3)

@@ -20,6 +20,8 @@ from tests.core.support.harness import Harness
 from tests.marks import campaign, slow_after_first
 from tools.support.choices import SeededRandom
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3_600_000
 DAY = 24 * HOUR
 AGENT = Origin("agent")
@@ -65,7 +67,6 @@ def test_ended_windows_count_until_they_leave_the_period(fields):
     assert book(harness, **fields).status == DONE
 
 
-@pytest.mark.slow
 def test_cancelled_window_counts_only_while_it_was_open():
     harness = cluster()
     for _ in range(10):
@@ -121,13 +122,11 @@ def greedy_hours(seed, **fields):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=50)))
 def test_no_sequence_of_bookings_exceeds_the_limit(seed):
     assert 14 * 24 < greedy_hours(seed) <= 31 * 24
 
 
-@pytest.mark.slow
 def test_property_fails_without_the_limit():
     assert greedy_hours(0, limited_protection=False) > 31 * 24
 

@@ -16,6 +16,8 @@ from tests.core.support.harness import Harness
 from tests.marks import campaign, slow_after_first
 from tools.support.choices import SeededRandom
 
+pytestmark = pytest.mark.slow
+
 TENANTS, MARK, MINUTE = ("risk", "trading"), "~own", 60_000
 
 

@@ -142,6 +142,7 @@ def test_request_in_flight_does_not_outlive_its_quota():
     assert harness.submit(work("etl")).status == GRANTED
 
 
+@pytest.mark.slow
 def test_forgotten_lineage_gives_old_history_to_nobody(monkeypatch):
     monkeypatch.setattr(lineage, "DELETED_MAX", 2)
     harness = two_tenants(quota("bound", "risk"), Bind("carol", "agent", "bound", "", HIGH))

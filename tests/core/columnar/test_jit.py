@@ -20,6 +20,8 @@ from raftalloc.core.columnar.jit import JitLoop
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.kernel import KERNEL, LOOPS
 
+pytestmark = pytest.mark.slow
+
 INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
 
 

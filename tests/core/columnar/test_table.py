@@ -22,6 +22,7 @@ def serialize(table: Table) -> Any:
     return msgpack.unpackb(b"".join(write_table(table, table.snapshot())))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(-40, 200), max_size=120))
 def test_rows_survive_additions_removals_and_restore(steps):
     table = Table(WIDTHS)

@@ -146,6 +146,7 @@ def test_a_request_preempts_the_lowest_subpriority_below_its_own(
     assert core.values(Preempting, "allocation_id") == [ids[each] for each in victims]
 
 
+@pytest.mark.slow
 def test_higher_subpriorities_start_first_across_quotas(core):
     holder = core.submit(allocate(api_quota=10)).subject
     ids = {

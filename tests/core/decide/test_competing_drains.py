@@ -98,6 +98,7 @@ def test_of_two_drains_the_higher_priority_moves():
     assert moves(harness) == [(3, "d")]
 
 
+@pytest.mark.slow
 def test_a_hold_leaves_a_node_whose_work_does_not_end():
     harness = service_on_a(
         allocate(cpu=8), node("c", cpu=8), waiting(cpu=4, count=50), DRAIN_A, cpu=8

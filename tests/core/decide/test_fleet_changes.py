@@ -31,6 +31,7 @@ def harness():
 # Fleet changes
 
 
+@pytest.mark.slow
 def test_a_node_with_fewer_devices_than_are_in_use_survives_a_restart(harness):
     harness.submit_at(1000, node("n1", ("T4",) * 16, cpu=8000))
     harness.submit_at(1000, *[allocate("a", gpu=1000) for _ in range(12)])
@@ -147,6 +148,7 @@ def test_nodes_are_ranked_when_usage_far_exceeds_capacity(harness):
     assert [g.node_id for g in harness.last_events(Granted)] == ["n1", "n1"]
 
 
+@pytest.mark.slow
 def test_repeated_ten_year_extensions_do_not_overflow(harness):
     harness.submit_at(1000, node("n1", cpu=1000), allocate("a", cpu=1000, duration_ms=1000))
     for _ in range(20):
@@ -181,6 +183,7 @@ def test_quota_depth_is_limited(harness):
     assert code_of(harness.submit_at(1001, quota("q1", "q31"))) == rejections.QUOTA_CYCLE
 
 
+@pytest.mark.slow
 def test_there_are_at_most_64_kinds(harness):
     for block in range(5):
         kinds = {f"disk__d{block}_{number}": 1000 for number in range(11)}

@@ -38,6 +38,7 @@ def call(session, sequence, acknowledged=0, command=REQUEST, principal="local"):
     return CommandEnvelope(command, Origin(principal, session, sequence, acknowledged=acknowledged))
 
 
+@pytest.mark.slow
 def test_acknowledged_outcomes_are_dropped(harness):
     session = open_session(harness)
     for sequence in range(1, 20):
@@ -85,6 +86,7 @@ def test_call_cannot_acknowledge_itself(harness):
     assert harness.submit(call(session, 1, 100)).replayed
 
 
+@pytest.mark.slow
 def test_fast_path_drops_acknowledged_outcomes(harness):
     first, second = open_session(harness), open_session(harness)
     harness.submit(REQUEST)
@@ -148,6 +150,7 @@ def test_eviction_takes_an_unused_session_before_the_least_recently_used(harness
     assert code_of(harness.submit(call(oldest, 1))) == rejections.KEY_EXPIRED
 
 
+@pytest.mark.slow
 def test_each_principal_leaves_keys_for_the_next(harness, monkeypatch):
     monkeypatch.setattr(idempotency, "KEYS_MAX", 8)
     for principal in ("alice", "bob", "carol"):

@@ -71,6 +71,7 @@ def test_concatenation_accepts_both_columns_and_objects(calls):
     assert packed == entries.encode_entry(Entry(1, "r1", whole))
 
 
+@pytest.mark.slow
 @given(st.lists(commands, min_size=1, max_size=9))
 @example(list(specimens.COMMANDS))
 def test_column_and_object_fingerprints_are_equal(batch):
@@ -80,6 +81,7 @@ def test_column_and_object_fingerprints_are_equal(batch):
         assert fingerprints(columns).tolist() == individual
 
 
+@pytest.mark.slow
 @given(st.lists(commands, min_size=1, max_size=9))
 def test_single_records_can_be_read_from_columns(batch):
     rows = MixedRecords.from_records(COMMANDS, batch)

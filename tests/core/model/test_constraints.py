@@ -45,6 +45,7 @@ constraints = st.one_of(
 VALUES = (None, *TEXTS, "new", "0.5", "3.5", "0", "-9", "9", *(f"00{n}" for n in range(6)))
 
 
+@pytest.mark.slow
 @given(st.lists(constraints, max_size=5).map(tuple))
 @example((Constraint("zone", GT, ("3",)), Constraint("zone", LT, ("5",))))
 @example((Constraint("zone", GT, ("3",)), Constraint("zone", LT, ("4",))))

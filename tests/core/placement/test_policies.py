@@ -19,13 +19,14 @@ from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness, new_state
 from tests.marks import campaign
 
+pytestmark = pytest.mark.slow
+
 
 @given(
     st.lists(nodes, min_size=1, max_size=5),
     st.lists(st.tuples(demands, st.sampled_from([*commands.POLICIES, 0])), min_size=1, max_size=12),
 )
 @settings(max_examples=campaign(short=60, long=240))
-@pytest.mark.slow
 def test_every_policy_and_combination_places_as_the_reference_does(fleet, requests):
     state, world = new_state(), World()
     first = [node(f"n{row}", **settings) for row, settings in enumerate(fleet)]

@@ -52,6 +52,7 @@ def test_request_beyond_the_maximum_pool_size_is_rejected(request_):
     assert code_of(PoolHarness(elastic("p")).submit(request_)) == "UNSATISFIABLE"
 
 
+@pytest.mark.slow
 def test_an_idle_node_is_removed_after_its_cooldown():
     harness, node_id = idle_cluster()
     harness.advance(COOLDOWN - 1)

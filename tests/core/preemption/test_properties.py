@@ -25,6 +25,8 @@ from tests.core.support.commands import node, provider
 from tests.core.support.replicas import AllReplicas
 from tests.marks import campaign
 
+pytestmark = pytest.mark.slow
+
 
 def disrupt(rng, harness):
     """Sometimes start migrations, and take a node or provider out of service."""
@@ -199,7 +201,6 @@ def test_request_starts_within_one_grace_period_with_minimal_victims(seeds):
     assert sum(map(check_against_brute_force, seeds)) > len(seeds) // 6
 
 
-@pytest.mark.slow
 def test_competing_requests_preempt_nothing_in_vain():
     assert (
         sum(

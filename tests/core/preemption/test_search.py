@@ -98,6 +98,7 @@ def test_affinity_target_of_a_preemptor_is_not_preempted():
     assert harness.notified() == [1]
 
 
+@pytest.mark.slow
 def test_request_inherits_a_victim_when_its_freed_capacity_is_taken():
     harness = PreemptionHarness(node("a", cpu=4), low(cpu=1, count=4))
     requests = [harness.submit(urgent(cpu=1)).subject for _ in range(4)]

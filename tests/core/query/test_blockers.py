@@ -125,6 +125,7 @@ def test_each_violated_quota_rule_has_its_own_blocker_and_remedy(harness: Harnes
     assert verify(harness.state, request, found) == []
 
 
+@pytest.mark.slow
 def test_applying_the_suggested_increases_admits_the_request(harness: Harness):
     request = quota_blocked_request(harness)
     for change in analyze(harness.state, request).changes:

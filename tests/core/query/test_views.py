@@ -11,6 +11,8 @@ from raftalloc.core.query import views
 from tests.core.support.commands import allocate, node, not_none, provider, quota, reserve
 from tests.core.support.harness import Harness
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def harness():
@@ -143,7 +145,6 @@ def test_reservations_by_id_and_workflow():
     assert reservation_views.reservations(harness.state, workflow_id="w2") == [second]
 
 
-@pytest.mark.slow
 def test_ended_ids_are_remembered_with_their_reason(harness):
     harness.submit_at(1002, commands.Release(1, 1, "agent_0"))
     assert views.tombstone(harness.state, 1) == EndedRecord(1, "RELEASED", 1002)

@@ -135,6 +135,7 @@ def test_backlog_is_collected_in_batches_without_further_commands(harness, small
     assert collected(harness) == job_names(10)
 
 
+@pytest.mark.slow
 def test_crowded_table_loses_the_least_recently_used_first(harness, small_table):
     run_once(harness, *job_names(CROWDED - 2))
     harness.advance(1)

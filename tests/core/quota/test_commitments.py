@@ -47,6 +47,7 @@ def test_concurrent_requests_share_the_cap_only_from_rules_2(budget, rules, coun
     assert len(granted(capped(budget, rules), 1, [ONE_HOUR] * 30)) == count
 
 
+@pytest.mark.slow
 def test_ten_requests_fit_in_turn_and_the_next_fits_tomorrow():
     harness = capped()
     assert [hour for hour in range(25) if granted(harness, hour * HOUR, [ONE_HOUR])] == [
@@ -80,6 +81,7 @@ def test_early_releases_unblock_a_pending_request():
     assert harness.last_events(Granted)
 
 
+@pytest.mark.slow
 def test_batched_releases_return_their_commitments():
     harness, requests = capped(), [allocate(api_quota=RATE, duration_ms=HOUR // 5)] * 60
     harness.submit_at(1, *map(release, granted(harness, 1, requests)))

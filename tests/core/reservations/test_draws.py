@@ -38,6 +38,7 @@ def test_a_draw_waits_for_the_window_and_disturbs_nobody():
     assert not harness.events(Preempting, Promised)
 
 
+@pytest.mark.slow
 def test_waiting_draws_start_by_priority_and_small_ones_do_not_pass():
     harness = Harness(N1, OPEN)
     first = harness.submit(draw(cpu=3))
@@ -94,6 +95,7 @@ def test_a_draw_waits_for_an_unreserved_kind_without_blocking_others():
     assert harness.values(Granted, "agent_id") == ["b", "plain", "llm"]
 
 
+@pytest.mark.slow
 def test_unreserved_kinds_respect_other_reservations_and_return_with_the_window():
     harness = Harness(N1, API, OPEN, reserve("b", start_ms=HOUR // 2, duration_ms=10, api_quota=4))
     assert code_of(harness.submit(draw(cpu=1, api_quota=7))) == rejections.NO_CAPACITY

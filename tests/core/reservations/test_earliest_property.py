@@ -17,6 +17,8 @@ from tests.core.support.reservation_walk import NODES, PROVIDERS, random_demand,
 from tests.marks import campaign
 from tools.simulation.rng import RandomSource
 
+pytestmark = pytest.mark.slow
+
 HORIZON = 40
 """Minutes after which nothing changes. Every start and end falls on a whole minute."""
 

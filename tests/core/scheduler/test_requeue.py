@@ -95,6 +95,7 @@ def test_full_queue_ends_a_victim_without_requeueing(monkeypatch: pytest.MonkeyP
     assert queue_positions(made) == {}
 
 
+@pytest.mark.slow
 def test_requeued_allocation_can_be_preempted_repeatedly():
     made = harness(order=commands.PRIORITY)
     made.submit_at(1_000, allocate("batch", cpu=4000, priority=LOW, wait_ms=900_000, requeue=True))

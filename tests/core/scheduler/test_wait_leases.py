@@ -30,6 +30,7 @@ def full():
     return Harness(node("n1", cpu=2000), replace(allocate(cpu=2000), duration_ms=10 * MINUTE))
 
 
+@pytest.mark.slow
 def test_only_the_renewed_request_keeps_its_place(full):
     *dead, alive = (full.submit(WAITER).subject for _ in range(4))
     for _ in range(3):

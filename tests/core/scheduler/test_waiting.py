@@ -114,6 +114,7 @@ def test_capacity_freed_by_a_moved_reservation_goes_to_the_queue(harness):
     assert [g.node_id for g in harness.last_events(Granted)] == ["n1"]
 
 
+@pytest.mark.slow
 def test_short_request_overtakes_a_longer_one_in_its_bucket(harness):
     """The future reservation blocks only the longer request."""
     harness.submit_at(1000, commands.SetQueue(order=commands.PRIORITY))

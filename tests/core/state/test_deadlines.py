@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ from tests.core.support.harness import DAY, MINUTE, Harness
 subjects = st.integers(1, 5)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(subjects, st.integers(0, 20)), max_size=60))
 def test_first_is_the_earliest_current_deadline(changes):
     """Every change of a deadline is pushed; only the last of each subject counts."""

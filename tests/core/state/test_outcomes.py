@@ -92,6 +92,7 @@ def test_snapshot_loads_with_more_rejection_numbers_than_a_log_entry_can_hold(mo
     assert decode_state(encode_state(state)).sessions.outcomes_count() == 99
 
 
+@pytest.mark.slow
 def test_unacknowledged_outcome_takes_tens_of_bytes():
     rng, state = random.Random(0), state_with_sessions(1)
     tracemalloc.start()

@@ -71,6 +71,7 @@ def test_allocation_keeps_its_commitment_and_pays_only_tokens_again():
     assert spent(harness.state, "org") == [70, 7]
 
 
+@pytest.mark.slow
 def test_calls_and_allocations_share_a_workflow_budget():
     harness = Harness(
         node("n", cpu=8000),

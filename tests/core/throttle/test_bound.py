@@ -22,6 +22,8 @@ from tests.core.support.commands import allocate, provider
 from tests.core.support.harness import DAY, MINUTE, SECOND
 from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost, rate
 
+pytestmark = pytest.mark.slow
+
 RATE, BURST = 20, 100
 
 

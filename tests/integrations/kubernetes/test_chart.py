@@ -149,6 +149,7 @@ def test_a_bad_value_is_named(setting, complaint):
     assert (done.returncode, complaint in done.stderr) == (1, True), done.stderr
 
 
+@pytest.mark.slow
 def test_labels_variables_and_volumes_reach_their_pods():
     templates = {
         template["metadata"]["labels"]["app.kubernetes.io/component"]: template
@@ -177,6 +178,7 @@ def test_the_chart_is_a_conditional_subchart(tmp_path, enabled):
     assert any(each["kind"] == "StatefulSet" for each in objects) == enabled
 
 
+@pytest.mark.slow
 def test_the_admission_policy_follows_the_kubernetes_version():
     values = {"admissionPolicy": {"enabled": True}}
     assert "admissionPolicy.enabled" in helm_template("--kube-version=1.33.0", values=values).stderr
@@ -207,6 +209,7 @@ def test_the_chart_has_the_version_of_the_package_and_documents_its_values():
     assert [key for key in values if f"`{key}" not in guide] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "size"),
     [
@@ -220,6 +223,7 @@ def test_only_a_new_installation_gets_the_larger_backup_claim(arguments, size):
     assert claim["spec"]["resources"]["requests"]["storage"] == size
 
 
+@pytest.mark.slow
 def test_the_operators_objects_scrape_every_metrics_port_and_hold_the_shipped_alerts(program):
     program("helm")
     prometheus = {"enabled": True, "podMonitor": True, "rules": True, "labels": {"release": "1"}}

@@ -245,6 +245,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(KEYS, VALUES, max_size=4))
 def test_arbitrary_json_gives_valid_costs_and_no_false_alarm(document):
     usage = cost(events(document, {"usage": document}), event_stream=True)

@@ -10,6 +10,8 @@ from genai_prices import Usage, calc_price
 from tests.integrations.llm.support import CACHED_STREAM, eventually, user
 from tools.support.mock_provider.replies import Reply, json_reply, stream_reply
 
+pytestmark = pytest.mark.slow
+
 FORM = "multipart/form-data; boundary=edge"
 GEMINI = "/v1beta/models/gemini-2.5-flash:"
 GEMINI_USAGE = {
@@ -68,7 +70,6 @@ def frames(*events):
     return Reply(200, chunks, {"content-type": "application/vnd.amazon.eventstream"})
 
 
-@pytest.mark.slow
 def test_a_dated_name_is_priced_with_its_cache_reads(team, manager, provider, listed):
     listed("anthropic")
     usage = {"input_tokens": 10, "cache_read_input_tokens": 100_000, "output_tokens": 100}
@@ -87,7 +88,6 @@ def test_each_call_gets_its_own_tier(team, manager, provider, listed):
     expect(team, manager, 1.5225 + 0.08 + 0.04)
 
 
-@pytest.mark.slow
 def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provider, listed):
     listed("openai")
     provider.script = lambda: chat(300_000, 1000)
@@ -100,7 +100,6 @@ def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provi
     assert spent(team, manager) == pytest.approx(1.5225 + 0.302)
 
 
-@pytest.mark.slow
 def test_a_deployment_borrows_a_models_prices(team, manager, provider, listed):
     listed("azure", **{"prod-chat": {"input_tokens": "1 from azure:gpt-4o"}})
     provider.script = lambda: chat(1_000_000, 1000)
@@ -163,7 +162,6 @@ def test_gemini_usage_is_read(team, manager, provider, listed, method, reply):
     expect(team, manager, calc_price(usage, "gemini-2.5-flash").total_price)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_converse_usage_is_read(team, manager, provider, listed, is_stream):
     listed("aws")
@@ -191,7 +189,6 @@ def test_transcriptions_are_priced_by_tokens_or_seconds(team, manager, provider,
     expect(team, manager, float(listed_cost.total_price) + 0.06)
 
 
-@pytest.mark.slow
 def test_a_call_without_usage_needs_a_price_per_request(team, manager, provider, listed):
     listed("openai")
     team.serve(allowed=("/v1/*",))
@@ -208,7 +205,6 @@ def test_a_call_without_usage_needs_a_price_per_request(team, manager, provider,
     team.expect_cost(0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "prompt", "output"),
     [({}, 10, 8000), ({"previous_response_id": "resp_0", "max_output_tokens": 500}, 150_000, 500)],
@@ -244,7 +240,6 @@ def test_a_refusal_names_a_token_limit_that_fits(team, provider, listed):
     assert team.call("/v1/messages", body | {"max_tokens": fitting}).status == 200
 
 
-@pytest.mark.slow
 def test_an_abandoned_call_is_billed_by_its_duration(team, manager, provider, listed):
     listed("anthropic")
     provider.script = lambda: provider.resume.wait() and None

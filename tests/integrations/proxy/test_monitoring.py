@@ -13,6 +13,8 @@ from raftalloc.web.tokens import summarize_use
 from tests.integrations.llm.support import eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 TRACE_ID = 0x0AF7651916CD43DD8448EB211C80319C
 CALLER_SPAN_ID = 0xB7AD6B7169203331
 TRACEPARENT = f"00-{TRACE_ID:032x}-{CALLER_SPAN_ID:016x}-01"
@@ -42,7 +44,6 @@ def proxy_span(exporter):
     return find()[0]
 
 
-@pytest.mark.slow
 def test_the_first_rejected_key_increases_an_existing_series(team):
     labels = {"status": "502", "code": "UPSTREAM_UNAUTHENTICATED"}
     team.serve(key="sk-expired-0123456789")
@@ -83,7 +84,6 @@ def test_a_failed_call_with_a_malformed_traceparent_starts_a_failed_trace(team, 
     assert span.attributes["raftalloc.rejection.code"] == "UPSTREAM_UNAUTHENTICATED"
 
 
-@pytest.mark.slow
 def test_the_ui_counts_the_calls_that_failed(team, cluster, on_loop):
     async def read():
         async with Client(cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S) as client:

@@ -13,6 +13,8 @@ from tests.integrations.llm.support import PROMPT, eventually
 from tools.support.mock_provider.replies import error_reply, json_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 TOKENS = {"tokens": "10000/30d"}
 
 
@@ -29,7 +31,6 @@ def thousand_tokens():
     return json_reply({"usage": {"prompt_tokens": 100, "completion_tokens": 900}})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("subject", "other_status"), [("gpt-4o", 200), ("this key", 429)])
 def test_a_429_that_names_a_model_stops_only_that_model(
     team, manager, provider, subject, other_status
@@ -74,7 +75,6 @@ def test_a_key_holder_reads_its_balance(team, provider):
     assert "error" in balance(team, authorization="Bearer " + "x" * 40)
 
 
-@pytest.mark.slow
 def test_spending_is_corrected_only_from_above(team, cluster, manager, provider):
     team.set_quota(budgets={"tokens": "1100/30d"})
     provider.script = thousand_tokens
@@ -98,7 +98,6 @@ def test_spending_is_corrected_only_from_above(team, cluster, manager, provider)
     assert team.call().status == 200
 
 
-@pytest.mark.slow
 def test_an_expired_token_settles_its_open_stream(team, manager, provider):
     team.set_quota(budgets={"tokens": "100000/30d"})
     team.call()  # A slow first call must not use up the short token.
@@ -133,7 +132,6 @@ def outage(monkeypatch):
     return is_down
 
 
-@pytest.mark.slow
 def test_an_outage_is_ridden_out_within_the_balance_and_billed_once(
     team, manager, provider, outage
 ):

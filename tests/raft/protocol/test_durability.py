@@ -194,6 +194,7 @@ def test_leader_stops_on_disk_error_and_cluster_continues(
     run_virtual(scenario())
 
 
+@pytest.mark.slow
 def test_cluster_wide_power_loss_keeps_acknowledged_writes(tmp_path: Path, run_virtual: Run):
     async def scenario() -> None:
         cluster = SimulatedCluster(tmp_path, 3)

@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
     from tests.conftest import Ports, Run
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_returning_member_follows_a_leader_it_does_not_know(
     tmp_path: Path, run: Run, free_ports: Ports
 ):

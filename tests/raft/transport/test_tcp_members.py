@@ -155,6 +155,7 @@ def test_handler_error_is_reported_and_stops_delivery(tmp_path: Path, run: Run, 
     run(scenario())
 
 
+@pytest.mark.slow
 def test_no_callbacks_run_after_destroy(tmp_path: Path, run: Run, free_ports: Ports):
     authority = Authority(tmp_path, "g")
 

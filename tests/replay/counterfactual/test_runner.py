@@ -113,6 +113,7 @@ def test_only_a_caller_that_lapsed_in_the_baseline_leaves_a_longer_queue(run: Ru
     assert report["other"]["withdrawn"] == {"CANCELLED": 1}
 
 
+@pytest.mark.slow
 def test_skipped_entry_is_skipped_again(run: Run):
     recorded = random_log(1)
     records = (EventRecord(EntrySkipped("00" * 16), -1),)

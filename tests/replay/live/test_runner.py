@@ -21,6 +21,8 @@ from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.workload import Submission, make_workload
 from raftalloc.server.embedded import open_embedded
 
+pytestmark = pytest.mark.slow
+
 ALLOCATE = ("/raftalloc.api.v1.Allocator/Allocate", "/raftalloc.api.v1.Allocator/AllocateBatch")
 
 
@@ -88,7 +90,6 @@ def test_job_statistics_count_a_gang_once(run, tmp_path, gangs, jobs):
     assert run(scenario())["jobs"] == expected
 
 
-@pytest.mark.slow
 def test_trace_runs_at_the_given_speed_and_cleans_up(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -106,7 +107,6 @@ def test_trace_runs_at_the_given_speed_and_cleans_up(run, tmp_path):
     assert left == (0, 0)
 
 
-@pytest.mark.slow
 def test_waits_are_reported_in_trace_time(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -129,7 +129,6 @@ def test_rejections_count_every_member(run, tmp_path):
     assert (report["placed"], report["waiting"]) == (1, 0)
 
 
-@pytest.mark.slow
 def test_lost_requests_and_responses_are_retried_without_duplicates(run, tmp_path):
     async def scenario():
         async with connected(tmp_path, faults_every=3) as client:
@@ -142,7 +141,6 @@ def test_lost_requests_and_responses_are_retried_without_duplicates(run, tmp_pat
     assert (report["lost"], report["duplicated"], report["unacknowledged"]) == (0, 0, 0)
 
 
-@pytest.mark.slow
 def test_pending_requests_are_cancelled_at_the_end(run, tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "DRAIN_TIMEOUT_S", 0.1)
 
@@ -205,7 +203,6 @@ def test_conflicting_node_name_is_rejected_without_changes(run, tmp_path):
     assert after == before
 
 
-@pytest.mark.slow
 def test_matching_node_is_reused_and_left_unchanged(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -220,7 +217,6 @@ def test_matching_node_is_reused_and_left_unchanged(run, tmp_path):
 
 
 @pytest.mark.parametrize("faults_every", [0, 2])
-@pytest.mark.slow
 def test_cleanup_spares_outside_work_with_the_same_agent_name(
     run, tmp_path, monkeypatch, faults_every
 ):
@@ -257,7 +253,6 @@ async def until_nodes(client, count):
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.slow
 def test_interrupted_replay_reports_and_cleans_up(run, tmp_path):
     async def scenario():
         async with connected(tmp_path) as client:
@@ -273,7 +268,6 @@ def test_interrupted_replay_reports_and_cleans_up(run, tmp_path):
     assert left == (0, 0)
 
 
-@pytest.mark.slow
 def test_unreachable_cluster_raises_the_last_error(run, tmp_path):
     async def scenario():
         replica = await open_embedded(str(tmp_path))

@@ -136,6 +136,7 @@ def reserve(client, cpu=1_000, **fields):
     )
 
 
+@pytest.mark.slow
 def test_draw_cannot_exceed_a_budget():
     async def scenario(harness):
         risk, _ = await two_tenants(harness)
@@ -225,6 +226,7 @@ def heartbeat(client, node_id):
     return client.fleet.heartbeat(fleet_pb2.HeartbeatRequest(node_ids=[node_id]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("report", [register, heartbeat])
 def test_node_belongs_to_the_first_node_principal_that_reports_it(report):
     async def scenario(harness):
@@ -246,6 +248,7 @@ def test_node_belongs_to_the_first_node_principal_that_reports_it(report):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_changing_the_pool_of_a_node_needs_manage_pools():
     async def scenario(harness):
         host = await harness.as_principal("host", "node")
@@ -263,6 +266,7 @@ def test_changing_the_pool_of_a_node_needs_manage_pools():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_bindings_from_older_rules_keep_their_rights_until_they_are_repeated(monkeypatch):
     monkeypatch.setattr(components, "RULES_VERSION", 2)
 

@@ -17,6 +17,7 @@ def delete(client, name):
     return client.quotas.delete_quota(quotas_pb2.DeleteQuotaRequest(agent_type=name))
 
 
+@pytest.mark.slow
 def test_agent_id_matches_only_the_callers_quotas():
     async def scenario(harness):
         risk, trading = await two_tenants(harness)
@@ -94,6 +95,7 @@ def test_rules_2_keep_a_bound_quota_and_a_referenced_name(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [True, False])
 def test_history_stays_with_the_tenant_of_its_time(is_deleted):
     async def scenario(harness):

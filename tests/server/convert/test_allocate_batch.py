@@ -79,6 +79,7 @@ def outcome(parse: Any) -> Any:
         return str(error)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.sampled_from([IDEMPOTENCY, b"\x7a\x04", b"\x08\x00", b"\x10\x03", b"\x10\x81\x01"])

@@ -88,6 +88,7 @@ def parse_with(data: bytes, columnar_min: int) -> Any:
     return list(rows.envelopes), {row: str(error) for row, error in rows.failures.items()}
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.integers(0, len(WELL_FORMED) - 1), st.integers(0, 255), max_size=2))
 def test_both_converters_treat_corrupt_bytes_alike(damage):
     data = bytes(damage.get(at, byte) for at, byte in enumerate(WELL_FORMED))

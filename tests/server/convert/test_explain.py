@@ -25,6 +25,7 @@ FITS = allocator_pb2.ExplainResponse.VERDICT_FITS_NOW
 MUST_WAIT = allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT
 
 
+@pytest.mark.slow
 def test_decisions_are_explained_from_the_state_at_the_time(run, tmp_path):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:

@@ -6,6 +6,8 @@ from raftalloc import InvalidRequest, Rejected
 from raftalloc.api.v1 import reservations_pb2, simulation_pb2
 from tests.server.support.embedded import allocate, register, run
 
+pytestmark = pytest.mark.slow
+
 Reservation = reservations_pb2.Reservation
 HOUR = 3_600_000
 CPU = {"cpu": 4000}
@@ -78,7 +80,6 @@ def test_trigger_fires_once_and_the_id_then_stands_for_the_booking():
     run(scenario)
 
 
-@pytest.mark.slow
 def test_standing_reservation_serves_its_own_agent_type_by_default():
     async def scenario(client):
         await register(client, "n1")

@@ -17,6 +17,8 @@ from raftalloc.telemetry.metrics import Metrics
 from tests.core.throttle.harness import Holder, ThrottleHarness, cost, rate
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
 
+pytestmark = pytest.mark.slow
+
 CALLER = {"name": "llm", "agent_id": "a_1"}
 DAILY = {"dimension": "tokens", "amount": 1_000, "period_ms": 86_400_000}
 LIMIT = {"name": "llm", "rates": [DAILY]}
@@ -136,7 +138,6 @@ def test_bad_input_names_its_field_and_changes_nothing(serve):
     serve(scenario)
 
 
-@pytest.mark.slow
 def test_history_what_if_and_policy_evaluation(serve):
     async def scenario(transport):
         await register(transport)

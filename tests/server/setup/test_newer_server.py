@@ -9,6 +9,8 @@ from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.rpc import SERVICES
 from tests.server.setup.support import FLEET, apply_text
 
+pytestmark = pytest.mark.slow
+
 UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000, varint 1
 
 
@@ -74,7 +76,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.slow
 def test_new_output_fields_do_not_hinder_changes(manager, tmp_path, monkeypatch):
     imitate_newer_server(monkeypatch, to_settings=False)
     for name, change in CHANGES.items():

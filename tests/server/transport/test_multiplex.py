@@ -463,6 +463,7 @@ def test_reading_pauses_while_the_client_takes_no_results(serve, monkeypatch, li
     serve(scenario)
 
 
+@pytest.mark.slow
 def test_shutdown_finishes_open_calls_and_does_not_wait_for_the_stream(serve):
     async def scenario(served):
         transport = await served.connect()

@@ -76,6 +76,7 @@ def without_estimates(response: Any) -> Any:
     return response
 
 
+@pytest.mark.slow
 def test_historical_reads_match_the_original_responses(run, tmp_path, monkeypatch):
     # On a busy machine, the query worker can start too slowly for the first live forecast.
     monkeypatch.setattr(estimates, "WAIT_SECONDS_MAX", WAIT_TIMEOUT_S)
@@ -104,6 +105,7 @@ def test_historical_reads_match_the_original_responses(run, tmp_path, monkeypatc
     run(scenario())
 
 
+@pytest.mark.slow
 def test_time_selects_the_last_index_at_or_before_it(run, tmp_path):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -121,6 +123,7 @@ def test_time_selects_the_last_index_at_or_before_it(run, tmp_path):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_invalid_positions_and_rejections_name_their_field(run, tmp_path):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
@@ -159,6 +162,7 @@ def test_unknown_id_is_rejected_in_live_and_historical_reads(run, tmp_path):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_deleted_rate_limit_can_be_read_at_an_earlier_index(run, tmp_path):
     limit = {
         "name": "llm",

@@ -61,6 +61,7 @@ def without_times(message: Any) -> Any:
     return stripped
 
 
+@pytest.mark.slow
 def test_predicts_quota_overrun_victims_and_bursts(run, tmp_path):
     async def scenario():
         async with embedded_transport(tmp_path) as transport:

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
     from raftalloc.service.watch.subscriptions import LoggedEvent
 
+pytestmark = pytest.mark.slow
+
 
 def _live(state, ids):
     found = (views.allocation(state, each) for each in ids)
@@ -74,7 +76,6 @@ def result_pairs():
     return found
 
 
-@pytest.mark.slow
 def test_both_paths_produce_the_same_index_keys(result_pairs):
     assert any(isinstance(batched.events, EventColumns) for _, batched in result_pairs)
     for slow, batched in result_pairs:
@@ -102,7 +103,6 @@ class Subscriber(Subscription):
         self.received += events
 
 
-@pytest.mark.slow
 def test_watchers_receive_exactly_their_matching_events_on_both_paths(result_pairs):
     granted = [
         item.event

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from raftalloc.service.leader.proposer import ProposalResult
     from tests.conftest import Run
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 
@@ -50,7 +52,6 @@ async def allocate(cluster: Cluster, session: int) -> ProposalResult:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS])
 def test_a_wall_clock_that_jumps_by_an_hour_changes_nothing(tmp_path: Path, run: Run, jump_ms: int):
     async def scenario() -> None:

@@ -169,6 +169,7 @@ def test_snapshots_count_towards_the_size_limit(run: Run, state_bytes: int):
     assert 850_000 < retention.store_bytes <= 1_000_000
 
 
+@pytest.mark.slow
 def test_snapshots_stay_spread_over_the_retention_period(run: Run, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(thinning, "SNAPSHOTS_MAX", 32)
     store = MemoryStore()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.core.model.commands import RegisterNode
 from raftalloc.core.query import views
 from raftalloc.service.leader import heartbeats
@@ -96,6 +98,7 @@ def test_reports_of_all_nodes_are_logged_in_bounded_entries(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_steady_load_is_refreshed_and_expires_when_the_node_goes_silent(run: Run):
     async def scenario() -> None:
         replica = await TickingReplica().open()

@@ -217,6 +217,7 @@ def test_malformed_gossip_is_dropped(run_scenario: RunScenario, data: bytes):
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_stored_peer_reports_are_bounded(run_scenario: RunScenario):
     async def scenario(make: Make) -> None:
         replica = await make()
@@ -227,6 +228,7 @@ def test_stored_peer_reports_are_bounded(run_scenario: RunScenario):
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_frequent_checkpoints_are_compared_despite_staggered_gossip(run_scenario: RunScenario):
     """A majority needs two peers' digests for one index, so their reports must overlap."""
 
@@ -256,6 +258,7 @@ def test_frequent_checkpoints_are_compared_despite_staggered_gossip(run_scenario
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_corrupt", [False, True])
 def test_a_content_checkpoint_is_compared_long_after_it_was_taken(
     run_scenario, monkeypatch, is_corrupt

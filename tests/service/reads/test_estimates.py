@@ -200,6 +200,7 @@ async def open_with_ranges(monkeypatch, cpu_seconds, intervals=()):
     return harness, list(harness.replica.engine.state.queue.requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cpu_seconds", "simulations"), [(0.5, 7), (5, 3), (15, 1)])
 def test_polling_simulates_costly_ranges_a_tenth_of_the_time(
     run: Run, monkeypatch, cpu_seconds, simulations
@@ -216,6 +217,7 @@ def test_polling_simulates_costly_ranges_a_tenth_of_the_time(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_cooldown_of_listings_omits_outdated_ranges_and_spares_explain(run: Run, monkeypatch):
     async def scenario() -> None:
         harness, page = await open_with_ranges(monkeypatch, 15)

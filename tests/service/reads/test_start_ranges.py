@@ -17,6 +17,8 @@ from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node
 from tests.service.reads.start_workload import recent_work, score
 
+pytestmark = pytest.mark.slow
+
 WAITING = allocate(cpu=8000, wait_ms=DAY * 1000)
 
 
@@ -91,14 +93,12 @@ def test_costly_steps_end_a_trial_early_and_keep_the_near_ranges():
     assert clock() < 6
 
 
-@pytest.mark.slow
 def test_range_from_rounded_ends_holds_the_real_start(monkeypatch):
     monkeypatch.setattr(start_ranges, "EXACT_ENDS_MAX", 0)
     earliest, _, latest = map(seconds_into_run, predict(log_with_runs([600] * 100))[:3])
     assert 540 < earliest < 600 < latest < 660
 
 
-@pytest.mark.slow
 def test_workflow_budget_that_no_job_reaches_does_not_change_the_range():
     def predict_behind_a_stream(*setup):
         log = RecordedLog(node("n", cpu=8000), *setup)
@@ -131,7 +131,6 @@ def test_hypothetical_request_gets_the_answer_of_a_real_one_and_changes_nothing(
     assert forecast(log.state, request=too_large).estimate(HYPOTHETICAL).unknown == "REJECTED"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_ranges_hold_most_real_starts_and_beat_the_recent_median_wait():
     # Neighbours in a queue err together, so sample several workloads instead of all of one.

@@ -127,6 +127,7 @@ def test_etcd_failure_keeps_the_completed_rounds(tmp_path, run, monkeypatch):
     assert logged == [f"{name} has not recovered" for name in etcd.SETTINGS]
 
 
+@pytest.mark.slow
 def test_gap_ends_at_the_first_acknowledged_write(run):
     async def scenario() -> tuple[float | None, int]:
         began = asyncio.get_running_loop().time()

@@ -16,6 +16,8 @@ from tools.chaos.links import CUT, Impairment, Links
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 PORT = 7000
 
 
@@ -74,7 +76,6 @@ def test_loss_drops_its_share(pair):
     assert 55 < len(pair.received_until_healed(100)) < 85
 
 
-@pytest.mark.slow
 def test_a_delayed_packet_is_never_early(pair):
     pair.links.impair([("a", "b")], Impairment(delay=(0.1, 0.2)))
     began = time.monotonic()

@@ -30,6 +30,7 @@ def test_imported_prices_give_the_calculators_cost(cli, replica):
     assert (len(stored.rates), stored.currency) == (1, "USD")
 
 
+@pytest.mark.slow
 def test_an_imported_embedding_price_satisfies_a_cost_budget(cli, replica):
     model, usage = "text-embedding-3-small", TokenUsage(input=1_000_000)
     cli(f"price import openai {model}")
@@ -90,6 +91,7 @@ def test_a_missing_extra_names_the_install_command(cli, monkeypatch):
     assert "raftalloc[llm]" in cli("price import openai", exit_code=2).output
 
 
+@pytest.mark.slow
 def test_a_team_key_takes_one_command_and_its_spending_can_be_corrected(cli, replica):
     cli("auth token create research --budget cost=500/month --ttl 90d")
     assert "research" in cli("auth list").output

@@ -48,11 +48,13 @@ def test_every_analysis_has_text_json_and_csv_with_its_period(cli, busy):
     assert (replay["rank"], replay["increase"], replay["after"]["granted"]) == (1, 2, 2)
 
 
+@pytest.mark.slow
 def test_tiny_cost_has_no_exponent(cli, busy):
     cli("price set cpu=0.001")
     assert "Total: 0.000" in cli("analyze cost").stdout
 
 
+@pytest.mark.slow
 def test_every_analysis_selects_a_pool(cli, replica, busy):
     replica.register_node("t4", {"cpu": 2}, devices=["T4"], attributes={"pool": "infer"})
     request = ResourceRequest(agent_id="b", resources={"gpu": 1}, gpu_models=["A100"])
@@ -67,6 +69,7 @@ def test_every_analysis_selects_a_pool(cli, replica, busy):
     assert not replica.analyze_cost(pool="infer").groups
 
 
+@pytest.mark.slow
 def test_manager_returns_the_same_analyses(replica, busy):
     replica.set_prices({"cpu": 1, "gpu": 2}, token_rates={"llm": {"tokens": "2.5"}}, currency="EUR")
     assert replica.get_prices().token_rates[0].micros_per_million == 2_500_000
@@ -115,6 +118,7 @@ def test_months_follow_the_billing_time_zone(cli, busy):
     assert "out of service" in cli("analyze cost").stdout
 
 
+@pytest.mark.slow
 def test_a_deleted_quota_keeps_its_cost(cli, replica):
     replica.register_node("n1", {"cpu": 8})
     replica.set_quota("gone", {"cpu": 8})
@@ -142,6 +146,7 @@ def test_prices_have_models_and_dates(cli):
     assert prices() == []
 
 
+@pytest.mark.slow
 def test_mistakes_name_the_option(cli):
     for line, text in {
         "analyze trends --step 90s": "--step",
@@ -178,6 +183,7 @@ def write_series(path, hours, per_hour=1, skip=()):
     return str(path)
 
 
+@pytest.mark.slow
 def test_series_is_backtested_without_a_cluster(raftalloc, tmp_path):
     def backtest(path):
         result = raftalloc("analyze", "forecast", "--series", path, "--backtest", "--json")

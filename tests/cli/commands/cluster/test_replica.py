@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.cluster.status import assess_health
 from raftalloc.cli.output import Exit
@@ -70,6 +72,7 @@ def test_replica_with_lost_data_is_flagged(fake_cluster: FakeCluster, raftalloc:
     assert "raftalloc replica replace n3" in printed.output
 
 
+@pytest.mark.slow
 def test_add_waits_until_the_replica_is_a_voter(fake_cluster: FakeCluster, raftalloc: Raftalloc):
     responses = [members(N1, LEARNER), members(N1, LEARNER), members(N1, VOTER)]
     fake_cluster.respond("AddReplica", admin_pb2.AddReplicaResponse(index=7))

@@ -3,7 +3,11 @@
 import json
 import os
 
+import pytest
+
 from raftalloc.cli.output import Exit
+
+pytestmark = pytest.mark.slow
 
 
 def register(cli, arguments):

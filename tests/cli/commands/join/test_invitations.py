@@ -81,6 +81,7 @@ def test_secrets_are_private_whatever_the_umask(admin, user):
     assert [path for path in paths if path.stat().st_mode & 0o077] == []
 
 
+@pytest.mark.slow
 def test_revoked_invitation_stops_working_and_a_new_one_works(admin, user):
     serial = admin("invite cy --role viewer")["serial"]
     user("connect cy.invite")

@@ -27,6 +27,7 @@ def spec(result):
     return json.loads(result.stdout)["pool"]["spec"]
 
 
+@pytest.mark.slow
 def test_update_keeps_the_settings_that_it_does_not_name(cli):
     cli(f"{BURST} --policy spread --dedicated-to a,b --preference 3 --consolidate")
     assert spec(cli("pool update burst cpu=16 --min 2 --json")) == {
@@ -47,6 +48,7 @@ def test_update_keeps_the_settings_that_it_does_not_name(cli):
     }
 
 
+@pytest.mark.slow
 def test_update_clears_settings(cli):
     cli(f"{BURST} --policy spread --dedicated-to a")
     found = spec(
@@ -115,6 +117,7 @@ def test_unknown_tenant_gets_a_warning(cli, work):
     assert re.search(r'warning: quota audti .*did you mean "audit"', result.stderr)
 
 
+@pytest.mark.slow
 def test_dry_run_shows_the_effects_and_changes_nothing(cli, replica, work):
     booked = replica.reserve_resources("w", "+1h", "1h", {"cpu": 2})
     assert booked.node_id == "n1"
@@ -126,6 +129,7 @@ def test_dry_run_shows_the_effects_and_changes_nothing(cli, replica, work):
     assert replica.get_pool("secure").nodes_count == 0
 
 
+@pytest.mark.slow
 def test_move_shows_in_the_other_commands(cli, replica, work):
     before = replica.get_utilization_metrics().index
     assert "1 misplaced allocation" in cli("pool move n1 --to secure").stdout
@@ -157,6 +161,7 @@ def test_explain_names_the_move_that_preempts(cli, work):
     assert re.search("POOL_DEDICATED .* pools that are dedicated to other quotas", text)
 
 
+@pytest.mark.slow
 def test_elastic_pool_shows_its_orders(cli, replica):
     cli(BURST)
     text = cli("explain cpu=1 --pool burst", Exit.FAILURE).stdout
@@ -195,6 +200,7 @@ def test_list_shows_reserved_amounts(cli, replica):
     assert "cpu=0/8 (8 reserved)" in cli("pool list").stdout
 
 
+@pytest.mark.slow
 def test_what_if_steps_change_pools_and_move_nodes(cli, replica, work):
     steps = "'pool secure --policy spread' 'pool new cpu=4 --max 2' 'pool new --min 1'"
     text = cli(f"what-if {steps} 'move n1 --to secure --running preempt' 'advance 1h'").stdout

@@ -51,6 +51,7 @@ def test_series_states_its_horizon_and_warns_about_each_gap(cli, create):
     assert events.count("could not be booked (NO_CAPACITY)") == gaps
 
 
+@pytest.mark.slow
 def test_trigger_fires_once(cli, create):
     created = create("w cpu=2 --on-trigger incident --duration 1h --expires 2h")
     assert re.search("CONDITIONAL .* on trigger incident", cli("reservation list").stdout)
@@ -63,6 +64,7 @@ def test_trigger_fires_once(cli, create):
     assert "fires only once" in cli("reservation trigger incident", Exit.FAILURE).stderr
 
 
+@pytest.mark.slow
 def test_triggered_reservation_that_does_not_fit_says_so(cli, create):
     create("busy --nodes all --standing")
     created = create("w cpu=2 --on-trigger go --duration 1h")
@@ -89,6 +91,7 @@ def test_standing_reservation_is_drawn_from_without_its_id(cli, create):
     assert "UNUSED" in cli("what-if 'advance 2h'").stdout
 
 
+@pytest.mark.slow
 def test_explain_names_the_shared_reservation_that_a_request_waits_for(cli, create):
     created = create("w --nodes all --standing --type risk")
     cli("submit cpu=8 -a risk_1 --count 2")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.cli.output import Exit
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
 
@@ -12,6 +14,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.conftest import Run
+
+pytestmark = pytest.mark.slow
 
 
 def record_log(run: Run, path: Path) -> str:

@@ -108,6 +108,7 @@ def test_limit_replays_only_the_first_rows(trace):
     assert json.loads(result.stdout)["submitted"] == 2
 
 
+@pytest.mark.slow
 def test_table_has_a_row_for_each_setting(trace):
     arguments = (
         trace,

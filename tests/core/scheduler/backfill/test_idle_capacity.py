@@ -95,6 +95,7 @@ def test_shorter_request_backfills_first():
     assert backfill_order() == ["short", "long", "head"]
 
 
+@pytest.mark.slow
 def test_backfill_keeps_priority_and_fifo_order():
     assert backfill_order(priority=HIGH) == ["long", "short", "head"]
     assert backfill_order(SetQueue(order=FIFO)) == ["long", "short", "head"]

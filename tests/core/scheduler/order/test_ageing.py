@@ -90,6 +90,7 @@ def test_shorter_request_does_not_inherit_the_rank_of_its_buckets_head():
     assert start_hours(harness, "low") == [4]
 
 
+@pytest.mark.slow
 def test_team_with_long_jobs_does_not_become_overdue_while_it_gets_its_share():
     harness = Harness(node("n1", cpu=2), waiting("first", cpu=2), now_ms=0)
     harness.submit(waiting("long", duration_ms=3 * HOUR, count=9), waiting("short", count=99))
