@@ -33,6 +33,8 @@ ACTIVE_MIN: Final = 8
 """A smaller window would spend too much on the fixed cost of log entries."""
 ACTIVE_MAX: Final = 32
 """Bounds the time spent on parsing and replies, however cheap the decisions are."""
+BURST_WINDOWS: Final = 2
+"""Calls begin to wait only beyond this many windows. A short queue would just split log entries."""
 EXTRA_CALL_SECONDS: Final = 0.001
 IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
@@ -58,7 +60,8 @@ class Admission:
         self, rank: int, timeout_seconds: float, start: Callable[[], Awaitable[Result]]
     ) -> Result:
         """Await a call in its turn. Raises Overloaded if new work would start too late."""
-        if self._has_free_slot():
+        windows = 1 if any(self._lanes.values()) else BURST_WINDOWS
+        if self._active < windows * self._window():
             self._active += 1
         else:
             await self._wait(rank, timeout_seconds * WAIT_SHARE)
@@ -67,9 +70,9 @@ class Admission:
         finally:
             self._leave()
 
-    def _has_free_slot(self) -> bool:
+    def _window(self) -> float:
         window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)
-        return self._active < min(window, ACTIVE_MAX)
+        return min(window, ACTIVE_MAX)
 
     async def _wait(self, rank: int, seconds: float) -> None:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -97,7 +100,7 @@ class Admission:
 
     def _leave(self) -> None:
         self._active -= 1
-        while self._has_free_slot() and self._admit_next():
+        while self._active < self._window() and self._admit_next():
             pass
 
     def _start_timer(self) -> None:

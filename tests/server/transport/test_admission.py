@@ -25,6 +25,11 @@ def _no_extra_calls(monkeypatch):
     monkeypatch.setattr(admission, "EXTRA_CALL_SECONDS", FOREVER)
 
 
+@pytest.fixture
+def _no_burst(monkeypatch):
+    monkeypatch.setattr(admission, "BURST_WINDOWS", 1)
+
+
 class Calls:
     """Calls that stay active until `finish` lets them end, one for each time that it is released."""
 
@@ -61,7 +66,7 @@ class Calls:
         return tasks
 
 
-@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
 def test_each_finished_call_starts_the_most_urgent_oldest_one(run):
     async def scenario():
         async with Calls() as calls:
@@ -84,7 +89,7 @@ def test_each_finished_call_starts_the_most_urgent_oldest_one(run):
     run(scenario())
 
 
-@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
 def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
     async def scenario():
         async with Calls() as calls:
@@ -101,7 +106,7 @@ def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
     run(scenario())
 
 
-@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
 @pytest.mark.parametrize("iterations", range(4))
 def test_call_cancelled_around_its_admission_frees_its_slot(run, iterations):
     async def scenario():
@@ -122,7 +127,7 @@ def test_call_cancelled_around_its_admission_frees_its_slot(run, iterations):
     run(scenario())
 
 
-@pytest.mark.usefixtures("_no_extra_calls")
+@pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
 @pytest.mark.parametrize(
     ("commands", "window"), [(1, ACTIVE_MIN), (15.5, 16), (10_000, ACTIVE_MAX)]
 )
@@ -135,6 +140,25 @@ def test_window_follows_the_cost_of_commands(run, commands, window):
             for number in range(2 * ACTIVE_MAX):
                 await calls.start(number, LOW)
             assert len(calls.started) == window
+
+    run(scenario())
+
+
+@pytest.mark.usefixtures("_no_extra_calls")
+def test_burst_may_exceed_the_window_until_a_call_has_to_wait(run):
+    async def scenario():
+        async with Calls() as calls:
+            burst = await calls.fill()
+            await calls.fill()
+            await calls.start("first", LOW)
+            for _ in burst:
+                calls.finish.release()
+            await asyncio.wait(burst)
+            await calls.start("second", LOW)
+            assert not calls.started
+            calls.finish.release()
+            await until(lambda: calls.started)
+            assert calls.started == ["first"]
 
     run(scenario())
 
@@ -161,6 +185,7 @@ class SteppedClock:
         await asyncio.sleep(0)
 
 
+@pytest.mark.usefixtures("_no_burst")
 def test_only_an_idle_leader_admits_more_than_the_window(run):
     async def scenario():
         clock = SteppedClock()
