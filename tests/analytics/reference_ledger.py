@@ -57,7 +57,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.pricing import price_class
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.state.root import State
 
 OVERDRAWN = "overdrawn"
@@ -263,7 +263,7 @@ class Ledger:
             self._stopped.discard(event.allocation_id)
             self._originals.pop(event.allocation_id, None)
         if type(event) is RulesSwitched:
-            self.migration_charged_once = RULES[event.version].migration_charged_once
+            self.migration_charged_once = event.version >= RULES_4
         if isinstance(event, Ended | RulesSwitched):
             for replacement_id in self._originals:
                 self._charge(replacement_id)
@@ -521,7 +521,7 @@ def open_ledger(ledger: Ledger, state: State) -> None:
     """Seed the quota tree, fleet, reservations and live allocations. O(state size)."""
     fleet = state.fleet
     quotas = state.quotas
-    ledger.migration_charged_once = state.rules.migration_charged_once
+    ledger.migration_charged_once = state.rules_version >= RULES_4
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
         ledger.payers.set_parent(quotas.names[row], quotas.names[parent] if parent >= 0 else "")

@@ -42,6 +42,7 @@ from raftalloc.cli.commands.demo.log import ParsedEvent
 from raftalloc.cli.commands.demo.rate_limit import find_over_rate_limit
 from raftalloc.core.codec import entries
 from raftalloc.core.model import events as ev
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.server.convert.events import detail_json, event_attributes
 from tools.chaos.effects import recorded
 from tools.chaos.history import PROGRESS
@@ -193,12 +194,15 @@ class Rollups(Check):
     """Each tenant's rollups equal its number of grants and the integral of its allocations over time.
 
     The integral up to time T is `level * T - moment`, where the moment sums each change times its time.
+    From rules 4 on, a replacement is not charged for the provider amounts that its live original has.
     """
 
     def __init__(self, history: History) -> None:
         super().__init__()
         self._answers = deque(history.query("SELECT * FROM rollups ORDER BY until_ms"))
         self._charged: dict[int, ev.Granted] = {}
+        self._provider_parts: dict[int, set[tuple[tuple[str, int], str]]] = {}
+        self._shares_providers = False
         self._grants: Counter[str] = Counter()
         self._levels: Counter[str] = Counter()
         self._moments: Counter[str] = Counter()
@@ -212,6 +216,7 @@ class Rollups(Check):
         self._compare(entry.at_ms)
         for event in entry.events:
             grant = self._charged.get(getattr(event, "allocation_id", 0))
+            self._track_sharing(event, entry.at_ms)
             match event:
                 case ev.Granted():
                     self._grants[f"{event.agent_type}/"] += not event.replaces
@@ -223,6 +228,32 @@ class Rollups(Check):
                 case ev.Resized() if grant:
                     self._post(grant, entry.at_ms, -1)
                     self._post(replace(grant, demand=event.demand), entry.at_ms, 1)
+
+    def _track_sharing(self, event: ev.Event, at_ms: int) -> None:
+        """Record provider amounts, and charge anew the replacements whose sharing an event changes."""
+        if not isinstance(event, ev.Granted | ev.Resized | ev.Ended | ev.RulesSwitched):
+            return
+        replacements = [grant for grant in self._charged.values() if grant.replaces]
+        for grant in replacements:
+            self._post(grant, at_ms, -1)
+        if isinstance(event, ev.RulesSwitched):
+            self._shares_providers = event.version >= RULES_4
+        elif isinstance(event, ev.Ended):
+            self._provider_parts.pop(event.allocation_id, None)
+        else:
+            parts = zip(event.demand, event.suppliers, strict=True)
+            self._provider_parts[event.allocation_id] = {
+                (part, supplier) for part, supplier in parts if supplier != event.node_id
+            }
+        for grant in replacements:
+            self._post(grant, at_ms, 1)
+
+    def _charged_demand(self, grant: ev.Granted) -> list[tuple[str, int]]:
+        shared = self._provider_parts.get(grant.replaces)
+        if not (shared and self._shares_providers):
+            return list(grant.demand)
+        parts = zip(grant.demand, grant.suppliers, strict=True)
+        return [part for part, supplier in parts if (part, supplier) not in shared]
 
     def _stop_overdue(self, at_ms: int) -> None:
         """Work whose end passed without a leader is charged only until that end."""
@@ -249,7 +280,7 @@ class Rollups(Check):
             self._charged[grant.allocation_id] = grant
         else:
             del self._charged[grant.allocation_id]
-        for kind, amount in grant.demand:
+        for kind, amount in self._charged_demand(grant):
             key = f"{grant.agent_type}/{kind}"
             self._levels[key] += sign * amount
             self._moments[key] += sign * amount * at_ms

@@ -54,7 +54,6 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.operations import RetentionSuspended, TimeConfirmed
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.pricing import CLASS_ATTRIBUTE, effective_times, split_price_class
-from raftalloc.core.model.rules import RULES
 from raftalloc.core.state.quotas.tree import DEFAULT
 
 BATCH_EVENTS_MAX: Final = 30_000
@@ -350,7 +349,7 @@ class Fold:
                 self._resizes.append((at_ms, event))
             case RulesSwitched():
                 migrations = self.allocations.migrations
-                migrations.is_charged_once = RULES[event.version].migration_charged_once
+                migrations.set_rules(event.version)
                 self.allocations.share(dict.fromkeys(migrations.originals, at_ms), self._resizes)
             case PricesSet():
                 self.writer.boundaries.price_times = effective_times(event)

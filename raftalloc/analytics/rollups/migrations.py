@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from raftalloc.analytics.rollups.frames import Columns, Names
+from raftalloc.core.model.rules import RULES_4
 
 
 class Migrations:
     """The migrations in progress.
 
     Attributes:
-        is_charged_once: The rule `migration_charged_once`. Checkpoints before release 0.4.0 lack
-            it. They count both halves until the rules are raised or the fold is seeded.
+        is_charged_once: Whether shared amounts count once; see `set_rules`.
         originals: The ID of each original, by the ID of its replacement.
         shared: The kinds that are charged to the original, by the ID of its replacement.
     """
@@ -28,6 +28,10 @@ class Migrations:
         self.is_charged_once = False
         self.originals: dict[int, int] = {}
         self.shared: dict[int, tuple[str, ...]] = {}
+
+    def set_rules(self, version: int) -> None:
+        """Count once from rules 4 on. Earlier releases count twice, and all replicas must agree."""
+        self.is_charged_once = version >= RULES_4
 
     def without_shared(self, rows: Columns, names: Names) -> Columns:
         """Return allocation rows whose demand and sites omit the shared kinds."""

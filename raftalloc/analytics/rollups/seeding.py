@@ -113,11 +113,12 @@ def adopt_inventory(fold: Fold, events: Sequence[Event]) -> None:
 def _seed_migrations(migrations: Migrations, state: State, replacements: Array) -> None:
     """Record the migrations of some replacement rows, before those rows are charged."""
     allocations = state.allocations
-    migrations.is_charged_once = state.rules.migration_charged_once
+    migrations.set_rules(state.rules_version)
     for row in replacements.tolist():
         replacement_id = allocations.get(row, "id")
         migrations.originals[replacement_id] = allocations.get(row, "replaces")
-        if shared := set(allocations.parts(row)).difference(state.supplied_parts(row)):
+        shared = set(allocations.parts(row)).difference(state.supplied_parts(row))
+        if shared and migrations.is_charged_once:
             kinds = (state.kinds.names[kind] for kind, _, _ in shared)
             migrations.shared[replacement_id] = tuple(sorted(kinds))
 
