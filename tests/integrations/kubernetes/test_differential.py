@@ -26,6 +26,11 @@ RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"
 START_TIMES = (datetime.fromtimestamp(each, UTC).isoformat() for each in count(1_700_000_000))
 
 
+def is_unschedulable(pod):
+    conditions = pod["status"].get("conditions", ())
+    return any(condition.get("reason") == "Unschedulable" for condition in conditions)
+
+
 class Run:
     """One scenario in one namespace. It acts as the kubelet of its nodes."""
 
@@ -38,7 +43,7 @@ class Run:
         cleanup.callback(plane.delete, f"api/v1/namespaces/{self.name}/pods", gracePeriodSeconds=0)
         self.node_count = 0
         self.deleted_node = ""
-        self.scaled_for = None
+        self.is_autoscaled = False
         self.is_completing = False
         for options in SCENARIOS[name].nodes:
             self.add_node(**options)
@@ -64,8 +69,7 @@ class Run:
             self.plane.create(f"{path}/{metadata['name']}/eviction", eviction)
 
     def autoscale(self):
-        """From now on, add a node for each pod that kube-scheduler finds unschedulable."""
-        self.scaled_for = set()
+        self.is_autoscaled = True
 
     def complete_jobs(self):
         self.is_completing = True
@@ -74,10 +78,15 @@ class Run:
         jobs = self.plane.get(f"apis/batch/v1/namespaces/{self.name}/jobs")["items"]
         return not all("completionTime" in job["status"] for job in jobs)
 
-    def _scale_for(self, pod):
-        reasons = [condition.get("reason") for condition in pod["status"].get("conditions", ())]
-        if "Unschedulable" in reasons and pod["metadata"]["uid"] not in self.scaled_for:
-            self.scaled_for.add(pod["metadata"]["uid"])
+    def _scale_up(self, pods):
+        """Keep an empty node for each unschedulable pod, as the Cluster Autoscaler does.
+
+        A node is not tied to the pod that caused it, because another pod may bind there first.
+        """
+        active = [pod for pod in pods if pod["status"]["phase"] in ("Pending", "Running")]
+        used_nodes = {pod["spec"]["nodeName"] for pod in active if "nodeName" in pod["spec"]}
+        needed = len(used_nodes) + sum(map(is_unschedulable, active))
+        while self.node_count < needed:
             self.add_node(**{FPGA: 1})
 
     def create(self, path, body):
@@ -97,8 +106,8 @@ class Run:
         self.alive, self.nodes, self.bound = set(), {}, {}
         for pod in sorted(pods, key=lambda each: each["spec"].get("nodeName", "")):
             self._observe(pod["metadata"], pod["spec"].get("nodeName"), pod["status"]["phase"])
-            if self.scaled_for is not None:
-                self._scale_for(pod)
+        if self.is_autoscaled:
+            self._scale_up(pods)
         self.is_charged = self.bound == allocations
         if self.running != self.wanted or not self.is_charged:
             return False
