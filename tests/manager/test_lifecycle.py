@@ -189,6 +189,29 @@ in_child(make().get_queue)
 
 
 @pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.parametrize("leave", ["os._exit", "sys.exit"])
+def test_holder_can_fork_workers_that_do_not_use_raftalloc(cluster, leave):
+    *statuses, held = run_script(f"""
+import gc, time
+
+manager = SyncResourceManager(config_path={cluster.config.path!r})
+manager.register_node("box", {{"cpu": 1}})
+allocation = manager.acquire(cpu=1, agent_id="a")
+for _ in range(10):
+    manager.get_queue()
+    if os.fork() == 0:
+        time.sleep(0.05)
+        gc.collect()
+        {leave}(0)
+    print(os.wait()[1])
+print(len(manager.allocations_of("a")))
+""")
+    assert statuses == ["0"] * 10
+    assert held == "1"
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("name", ["python", "grpc_shutdown"])
 def test_fork_waits_for_the_threads_of_a_closed_client(name):

@@ -15,6 +15,7 @@ from raftalloc.errors import InvalidRequest
 _REMEDY: Final = (
     'start workers with multiprocessing.get_context("spawn"), or first use raftalloc after forking'
 )
+_FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 _THREADS: Final = Path("/proc/self/task")
 _GRPC_THREAD_PREFIXES: Final = (b"grpc_", b"event_engine", b"lifeguard")
 _POLL_INTERVAL_S: Final = 0.002
@@ -82,6 +83,18 @@ class ForkGuard:
         self._is_unsafe |= bool(self._channels)
 
 
+def _disable_grpc_fork_handlers() -> None:
+    """Keep gRPC from restarting its threads in a forked child, unless the user has decided that.
+
+    Those threads complete the parent's asyncio calls, which crashes even a child that never uses
+    gRPC, such as a data loader's worker. gRPC reads the variable when it creates its first channel.
+    """
+    if _FORK_SUPPORT_VARIABLE not in os.environ:
+        # `putenv` bypasses `os.environ`, from which the jobs of `raftalloc run` get their environment.
+        os.putenv(_FORK_SUPPORT_VARIABLE, "0")
+
+
+_disable_grpc_fork_handlers()
 FORK_GUARD: Final = ForkGuard()
 
 
