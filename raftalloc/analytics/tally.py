@@ -1,7 +1,7 @@
 """Count request outcomes, wait times and usage in one pass over the events.
 
-Consecutive grants of one job array with the same wait are aggregated, so a trace with millions of
-tasks costs little more than a dictionary entry per task.
+Consecutive grants of one job array with the same wait and size are aggregated, so a trace with
+millions of tasks costs little more than a dictionary entry per task.
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class Tally:
                     run is not None
                     and event.request_id == run.request_id
                     and event.waited_ms == run.waited_ms
+                    and event.demand == run.demand
                 ):
                     length += 1
                     continue

@@ -34,6 +34,12 @@ def test_array_members_are_counted_individually():
     assert tally.usage.used == {"cpu": 3000, "gpu": 1500}
 
 
+def test_gang_members_of_different_sizes_keep_their_own_demand():
+    launcher = granted(1, request_id=1, demand=(("cpu", 100),))
+    worker = granted(2, request_id=1, demand=(("cpu", 2000),))
+    assert tally_of((10, [launcher, worker])).usage.used == {"cpu": 2100}
+
+
 def test_interleaved_requests_are_counted_separately():
     events = [
         granted(1, request_id=1, waited_ms=5),

@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.analytics.fairness import DominantShares, jain_ppm
 from raftalloc.analytics.tally import Tally
 from raftalloc.core.model.commands import PRIORITY_NAMES, Allocate
-from raftalloc.core.model.events import Refused
+from raftalloc.core.model.events import EventRecord, Granted, Refused, Resized
 from raftalloc.core.query import views
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.model.commands import Entry
-    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.state.root import State
 
 MILLION: Final = 1_000_000
@@ -25,7 +24,9 @@ class RunMetrics:
     """Accumulates the statistics of a run, one entry at a time."""
 
     def __init__(self, state: State) -> None:
-        """Start from `state`. Its allocations count as usage but not as grants."""
+        """Follow `state`. Its current allocations count as usage but not as grants."""
+        self._state = state
+        self._replacements: set[int] = set()
         self._tally = Tally()
         self._shares = DominantShares()
         if state.now_ms:
@@ -36,9 +37,12 @@ class RunMetrics:
         for each in views.allocations(state, limit=UNLIMITED):
             self._tally.seed(each.allocation_id, each.demand)
             self._shares.seed(each.allocation_id, each.agent_type, each.demand)
+            if each.replaces:
+                self._replacements.add(each.allocation_id)
+        self._correct_replacements(state.now_ms)
 
     def add(self, entry: Entry, events: Sequence[EventRecord]) -> None:
-        """Count an entry's events, ignoring rejections of commands other than Allocate."""
+        """Count an applied entry's events, ignoring rejections of commands other than Allocate."""
         commands = [envelope.command for envelope in entry.envelopes]
         counts = [command.count if isinstance(command, Allocate) else 1 for command in commands]
         counted = [
@@ -49,6 +53,35 @@ class RunMetrics:
         ]
         self._tally.add(entry.at_ms, counted, counts)
         self._shares.add(entry.at_ms, events)
+        for item in events:
+            if type(item.event) is Granted and item.event.replaces:
+                self._replacements.add(item.event.allocation_id)
+        self._correct_replacements(entry.at_ms)
+
+    def _correct_replacements(self, at_ms: int) -> None:
+        """Leave out the provider amounts that a migration's replacement shares with its original."""
+        state = self._state
+        for allocation_id in sorted(self._replacements):
+            row = state.allocations.row(allocation_id)
+            if row < 0:
+                self._replacements.remove(allocation_id)
+                continue
+            parts = state.supplied_parts(row)
+            if parts == state.allocations.parts(row):  # It will share nothing from now on.
+                self._replacements.remove(allocation_id)
+            demand = tuple((state.kinds.names[kind], amount) for kind, amount, _ in parts)
+            resize = Resized(
+                allocation_id,
+                demand,
+                suppliers=(),
+                devices=(),
+                agent_id="",
+                workflow_id="",
+                node_id="",
+            )
+            records = [EventRecord(resize, cause=-1)]
+            self._tally.add(at_ms, records)
+            self._shares.add(at_ms, records)
 
     def finish(self, at_ms: int) -> None:
         """Close the measurement interval at `at_ms`."""
