@@ -18,6 +18,7 @@ from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.runtime.controller import Component, run_components
+from raftalloc.memory import pace_garbage_collection, refreeze_gc
 from raftalloc.telemetry import logs
 
 if TYPE_CHECKING:
@@ -96,6 +97,8 @@ def kubernetes(
             if certificate:
                 listen = metrics.metrics_host, metrics.metrics_port
                 components.append(MetricsServer(api, client, certificate, *listen, cluster=cluster))
+            refreeze_gc()
+            pace_garbage_collection()
             await run_until_signal(run_components(components))
 
     connection.call(run)

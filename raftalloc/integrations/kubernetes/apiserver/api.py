@@ -11,9 +11,10 @@ import asyncio
 import os
 import ssl
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlencode
 
 import httpx2
 import msgspec
@@ -186,7 +187,13 @@ class Api:
             return msgspec.json.decode(response.content, type=Object)
 
     async def _send(self, request: BasicRequest, *, stream: bool) -> httpx2.Response:
-        built = self._client.build_adapter_request(request)
+        # httpx parses a complete URL once, but a path with parameters three times.
+        url = f"{self.server.rstrip('/')}/{request.url}"
+        if request.params:
+            url += f"?{urlencode(request.params)}"
+        # Even an empty `params` would replace the query.
+        complete = replace(request, url=url, params=None)  # type: ignore[arg-type]
+        built = self._client.build_adapter_request(complete)
         return await self._client.send(built, stream)  # type: ignore[no-any-return, no-untyped-call]
 
     @contextmanager
