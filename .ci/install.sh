@@ -25,9 +25,10 @@ install_actionlint() {
     have actionlint || from_conda actionlint actionlint=1.7
 }
 
-# The proxy's tests find the package through NODE_PATH. Version 7 needs Node.js 22.
+# The tests find these packages through NODE_PATH. Version 7 of openai needs Node.js 22.
 install_node_sdk() {
-    timeout 300 npm install --prefix "$scratch/node" --ignore-scripts --no-audit --no-fund openai@6.49.0
+    timeout 300 npm install --prefix "$scratch/node" --ignore-scripts --no-audit --no-fund \
+        openai@6.49.0 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1
     export NODE_PATH="$scratch/node/node_modules"
 }
 
