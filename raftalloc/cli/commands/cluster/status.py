@@ -94,8 +94,8 @@ def status(
         bool,
         typer.Option(
             "--strict",
-            help="Also exit with 1 in recovery mode, for a problem with a clock, a store or disk space, "
-            "or unless every member is up, voting, caught up and able to serve calls.",
+            help="Also exit with 1 in recovery mode, for a problem with a clock, a store, disk space, "
+            "table space or history, or unless every member is up, voting, caught up and able to serve calls.",
         ),
     ] = False,
 ) -> None:
