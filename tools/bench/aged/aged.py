@@ -13,12 +13,16 @@ import shutil
 import signal
 import time
 import urllib.request
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.client import Client
+from raftalloc.service.reads.past_states import IDLE_SECONDS
 from tools.bench.aged.clock import ClockOffset, OffsetCluster
 from tools.bench.aged.workload import STEP_MS, STEPS_PER_DAY, Size, Workload
 from tools.bench.figures import Figures
@@ -34,6 +38,7 @@ CPU_DAYS: Final = 3
 TARGET: Final = 1.25
 THIRD: Final = "a third"
 END: Final = "the end"
+_QUERY_WORKER: Final = "raftalloc.server.worker.main"
 _REPLICA: Final = "n1"
 _COMPARED: Final = ("memory", "memory with workers", "snapshot", "restart", "CPU per task")
 
@@ -82,14 +87,16 @@ async def _run_month(
     await workload.set_up()
     pid = cluster.pid(_REPLICA)
     labels = {size.days // 3: THIRD, size.days: END}
-    progress = [_Progress(cpu_seconds(pid), 0)]
+    progress = [_Progress(_total_cpu_seconds(pid), 0)]
     copies = []
+    peak_mb = 0.0
     for day in range(1, size.days + 1):
         for step in range((day - 1) * STEPS_PER_DAY, day * STEPS_PER_DAY):
             offset.ms += STEP_MS
             await workload.run_step(step)
         await _observe(cluster, workload)
-        progress.append(_Progress(cpu_seconds(pid), workload.counts["tasks"]))
+        progress.append(_Progress(_total_cpu_seconds(pid), workload.counts["tasks"]))
+        peak_mb = max(peak_mb, resident_mb(pid))
         context.log(
             f"day {day}: {resident_mb(pid, children=False):.0f} MB, "
             f"{resident_mb(pid):.0f} MB with workers, {_cpu_ms_per_task(progress[-2:]):.1f} ms per task"
@@ -99,9 +106,16 @@ async def _run_month(
             context.figures.add(NAME, f"CPU per task at {label}", cpu_ms, "ms")
             await _record_sizes(context.figures, cluster, label)
             copies.append(_copy_data(cluster, label, offset.ms))
+    context.figures.add(NAME, "highest daily memory with workers", peak_mb, "MB")
     for name, count in workload.counts.items():
         context.figures.add(NAME, name, count, "in all")
     return copies
+
+
+def _total_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of the replica and its workers, including those that have exited."""
+    times = psutil.Process(pid).cpu_times()
+    return cpu_seconds(pid) + times.children_user + times.children_system
 
 
 def _cpu_ms_per_task(days: list[_Progress]) -> float:
@@ -122,9 +136,21 @@ async def _record_sizes(figures: Figures, cluster: OffsetCluster, label: str) ->
         snapshot = await client.admin.snapshot(admin_pb2.SnapshotRequest())
     state_bytes = (Path(snapshot.path) / "state").stat().st_size
     pid = cluster.pid(_REPLICA)
+    await asyncio.to_thread(_wait_for_query_workers, pid)
     figures.add(NAME, f"snapshot at {label}", state_bytes / 1e6, "MB")
     figures.add(NAME, f"memory at {label}", resident_mb(pid, children=False), "MB")
     figures.add(NAME, f"memory with workers at {label}", resident_mb(pid), "MB")
+
+
+def _wait_for_query_workers(pid: int) -> None:
+    """Wait until the workers that retention has started exit, and fail if one does not.
+
+    Their idle timer runs on real time, so it spans several simulated days.
+    """
+    for child in psutil.Process(pid).children():
+        with suppress(psutil.NoSuchProcess):
+            if _QUERY_WORKER in child.cmdline():
+                child.wait(timeout=3 * IDLE_SECONDS)
 
 
 def _copy_data(cluster: OffsetCluster, label: str, offset_ms: int) -> _SavedData:
