@@ -84,7 +84,7 @@ class ForkGuard:
 
 
 def _disable_grpc_fork_handlers() -> None:
-    """Keep gRPC from restarting its threads in a forked child, unless the user has decided that.
+    """Keep gRPC from restarting its threads in a forked child, unless the user set the variable.
 
     Those threads complete the parent's asyncio calls, which crashes even a child that never uses
     gRPC, such as a data loader's worker. gRPC reads the variable when it creates its first channel.

@@ -70,6 +70,7 @@ class RunMetrics:
             if parts == state.allocations.parts(row):  # It will share nothing from now on.
                 self._replacements.remove(allocation_id)
             demand = tuple((state.kinds.names[kind], amount) for kind, amount, _ in parts)
+            # The statistics read only the ID and the demand of a resize.
             resize = Resized(
                 allocation_id,
                 demand,
