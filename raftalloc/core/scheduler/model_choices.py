@@ -36,10 +36,28 @@ def known_models(state: State) -> list[str]:
     return sorted(dict.fromkeys((*state.fleet.models, *templates)))
 
 
-def group_models(state: State, limited: Sequence[int], accepted: Models) -> Groups:
-    """Group the known models that are `accepted`. Unlimited ones come first."""
+def _possible_models(state: State, accepted: Models, *, unplaced: bool) -> list[str]:
+    """Return the known models, and for an unplaced request also the others that it accepts.
+
+    An unplaced request needs no node to start: an autoscaler may add the first one of its model later.
+    """
+    known = known_models(state)
+    if not unplaced:
+        return known
+    absent = [
+        model
+        for model in work.counted(accepted, len(known))
+        if not known or not state.fleet.is_model_among(model, tuple(known))
+    ]
+    return sorted(dict.fromkeys((*known, *absent)))
+
+
+def group_models(
+    state: State, limited: Sequence[int], accepted: Models, *, unplaced: bool = False
+) -> Groups:
+    """Group the `accepted` models that a request could get. Unlimited ones come first."""
     groups: Groups = {}
-    for model in work.counted(known_models(state), 5):
+    for model in work.counted(_possible_models(state, accepted, unplaced=unplaced), 5):
         if state.fleet.is_model_among(model, accepted):
             key = tuple(each for each in state.kinds.model_columns(model) if each in limited)
             groups[key] = (*groups.get(key, ()), model)
@@ -47,11 +65,11 @@ def group_models(state: State, limited: Sequence[int], accepted: Models) -> Grou
 
 
 def model_choices(
-    state: State, agent_type: str, accepted: Models, *, may_mix: bool
+    state: State, agent_type: str, accepted: Models, *, may_mix: bool, unplaced: bool = False
 ) -> list[Models]:
     """Return the models of each choice, or nothing if no acceptable model is limited."""
     limited = limited_models(state, agent_type)
-    groups = group_models(state, limited, accepted) if limited else {}
+    groups = group_models(state, limited, accepted, unplaced=unplaced) if limited else {}
     if not any(groups):
         return []
     return [*groups.values(), *[_all_models(groups)] * (may_mix and len(groups) > 1)]
@@ -70,9 +88,12 @@ def split_by_model(state: State, option: Queued, demand: Demand) -> list[tuple[Q
     gpu = dict(demand.resources).get(GPU, 0)
     if not gpu:
         return []
-    may_mix = option.gang or gpu > DEVICE_UNITS or option.terms.unplaced
-    choices = model_choices(state, option.agent_type, demand.models, may_mix=may_mix)
-    if option.terms.unplaced:
+    unplaced = option.terms.unplaced
+    may_mix = option.gang or gpu > DEVICE_UNITS or unplaced
+    choices = model_choices(
+        state, option.agent_type, demand.models, may_mix=may_mix, unplaced=unplaced
+    )
+    if unplaced:
         choices.reverse()  # Leave an external scheduler as many models as quotas allow.
     return [(replace(option, gpu_models=each), narrow(state, demand, each)) for each in choices]
 
@@ -81,7 +102,9 @@ def _split_roles(state: State, gang: Queued, demand: Demand) -> list[tuple[Queue
     """Give all roles the same group in turn. A role that does not accept it keeps all of its models."""
     limited = limited_models(state, gang.agent_type)
     groups_by_role = [
-        group_models(state, limited, role.models) if GPU in dict(role.resources) else {}
+        group_models(state, limited, role.models, unplaced=gang.terms.unplaced)
+        if GPU in dict(role.resources)
+        else {}
         for role, _ in demand.roles
     ]
     keys = sorted(dict.fromkeys(key for groups in groups_by_role for key in groups))

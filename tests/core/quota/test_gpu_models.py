@@ -210,6 +210,29 @@ def test_unplaced_allocation_counts_until_it_is_bound_to_another_model():
     assert used(harness) == 0
 
 
+@pytest.mark.parametrize("other_node", [node("plain", cpu=4), SMALL])
+def test_unplaced_request_is_limited_before_its_model_has_a_node(other_node):
+    unplaced = allocate(gpu=1_000, gpu_models=(A100,), terms=PlacementSpec(unplaced=True))
+    harness = Harness(other_node, limit(a100=1), unplaced)
+    assert code_of(harness.submit(unplaced)) == rejections.QUOTA_EXCEEDED
+    assert used(harness) == 1_000
+
+
+def test_unplaced_request_drops_an_absent_model_without_quota():
+    unplaced = allocate(gpu=1_000, gpu_models=(A100, "T4"), terms=PlacementSpec(unplaced=True))
+    harness = Harness(SMALL, limit(a100=0))
+    assert harness.submit(unplaced).status == GRANTED
+    assert used(harness) == 0
+
+
+def test_unplaced_role_is_limited_before_its_model_has_a_node():
+    role = GangRole(2, (("gpu", 1_000),), gpu_models=(A100,))
+    terms = PlacementSpec(unplaced=True, roles=(role,))
+    harness = Harness(SMALL, limit(a100=1))
+    outcome = harness.submit(allocate(gpu=1_000, count=3, gang=True, terms=terms))
+    assert code_of(outcome) == rejections.QUOTA_EXCEEDED
+
+
 def test_reservation_takes_an_allowed_model():
     booking = reserve(gpu=2_000, start_ms=HOUR_MS, duration_ms=HOUR_MS)
     harness = Harness(BIG, SMALL, limit(t4=0, a100=3), booking)
