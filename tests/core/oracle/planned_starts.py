@@ -38,10 +38,29 @@ def _turns(world: World, queued: Queued) -> list[Queued]:
 
 
 def check_dropped(world: World, plan: Promised) -> None:
-    """A plain plan lasts until it is missed or infeasible, or there are too many."""
+    """A plain plan lasts until it is missed, infeasible or futile, or there are too many."""
     is_surplus = len(world.plans) > 16
-    if not (plan.held or plan.expires_ms or is_surplus):
+    if not (plan.held or plan.expires_ms or is_surplus or _may_be_futile(world, plan)):
         assert plan.start_ms < world.now_ms or not is_feasible(world, plan), "a plan was dropped"
+
+
+def _may_be_futile(world: World, plan: Promised) -> bool:
+    """Return whether a plan's owner fits now, and so does a request behind it that may preempt it."""
+    owner = world.waiting[plan.request_id].queued
+    may_reclaim = world.queue.reclaim != commands.NO_RECLAIM
+    may_preempt = world.queue.preemption != commands.NO_PREEMPTION
+    rivals = [
+        pending.queued
+        for pending in world.waiting.values()
+        if may_reclaim or (may_preempt and pending.queued.priority > owner.priority)
+        if plan in admission.plans_ahead(world, pending.queued)
+    ]
+    return _fits_now(world, owner) and any(_fits_now(world, rival) for rival in rivals)
+
+
+def _fits_now(world: World, queued: Queued) -> bool:
+    ends = [admission.end_of(world, queued), *admission.imposed_ends(world, queued)]
+    return any(admission.fits_until(world, queued, end_ms) for end_ms in ends)
 
 
 def check_failed_search(world: World, event: Unpromised) -> None:

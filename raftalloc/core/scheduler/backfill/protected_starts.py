@@ -31,16 +31,21 @@ def planned_starts_ahead(state: State, queued: Queued) -> tuple[PlannedStart, ..
 class ProtectedStarts:
     """The plans that a request must not delay, looked up lazily by node.
 
-    `extra_starts` adds plans, or replaces those of the same requests. The state must not change
-    during use.
+    `extra_starts` adds plans, or replaces those of the same requests. The plan of the request
+    `ignored_id` is left out. The state must not change during use.
     """
 
     def __init__(
-        self, state: State, queued: Queued, extra_starts: tuple[PlannedStart, ...] = ()
+        self,
+        state: State,
+        queued: Queued,
+        extra_starts: tuple[PlannedStart, ...] = (),
+        ignored_id: int = 0,
     ) -> None:
         self._state = state
         self._queued = queued
         self._extra_starts = extra_starts
+        self._ignored_id = ignored_id
         # Computed on first use, because many requests meet no plan.
         self._rank: QueueRank | None = None
         self._by_node: dict[str, list[PlannedStart]] = {}
@@ -87,7 +92,7 @@ class ProtectedStarts:
         for extra in self._extra_starts:
             if extra.event.request_id == request_id and extra is not plan:
                 return False  # A newer plan replaces it.
-        if request_id == self._queued.request_id:
+        if request_id in (self._queued.request_id, self._ignored_id):
             return False
         if plan.is_claim:
             return True

@@ -5,9 +5,14 @@ but a newer one of high priority may still preempt it. Starting the first would 
 
 This needs the rule `preemptors_first`. Only the *head*, or first request, of each queue bucket can
 take a turn. `candidates` selects the buckets that the admission pass has yet to try.
+
+The later request may be blocked by nothing but the planned start of the first. With the rule
+`yielding_plans`, the first then gives up that plan, and gets a new one when it is next overtaken.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -15,8 +20,10 @@ from raftalloc.core import work
 from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import could_evict
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -45,29 +52,66 @@ def find_preemptor(
     state: State, pending: PendingRequest, candidates: SlotMask
 ) -> PendingRequest | None:
     """Return the bucket head that takes the turn of `pending`, if both could start now."""
-    buckets = state.queue.buckets
-    slots = state.queue.buckets.all_slots()
-    # Without reclaim, only a higher priority or subpriority can preempt.
-    if state.queue.settings.reclaim == NO_RECLAIM:
-        slots = slots & buckets.above(pending.queued)
+    slots = _rival_slots(state, pending.queued)
     if not (slots & candidates).any() or not _can_start(state, pending.queued):
         return None
-    rivals = np.flatnonzero(slots)
-    work.spend(len(rivals) // 10)
     # Truncate before filtering. `candidates` comes from cached blockers, which differ between replicas,
     # and all replicas must consider the same heads.
-    order = np.lexsort(
-        (buckets.head[rivals], -buckets.subpriority[rivals], -buckets.priority[rivals])
-    )
-    rivals = rivals[order][:HEADS_MAX]
+    rivals = _strongest(state, slots)
     # Follow the chain: a preemptor in turn yields to one that could preempt it.
     chosen = pending
-    for slot in work.counted(rivals[candidates[rivals]].tolist(), 20):
-        head = state.queue.requests[buckets.at(slot).head]
+    for head in _heads(state, rivals[candidates[rivals]]):
         if could_evict(state, head.queued, chosen.queued) and _can_start(state, head.queued):
             chosen = head
     return None if chosen is pending else chosen
 
 
-def _can_start(state: State, queued: Queued) -> bool:
-    return not isinstance(try_start(state, queued, compile_pending(state, queued)), Blocked)
+def is_plan_futile(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request could start now, but only its plan keeps out one that could preempt it."""
+    owner = pending.queued
+    plan = state.planned_starts.by_id.get(owner.request_id)
+    if plan is None or not state.rules.yielding_plans or not is_at_risk(state, pending):
+        return False
+    # Every head is checked, since screening rules out exactly those that the plan blocks.
+    rivals = [
+        head.queued
+        for head in _heads(state, _strongest(state, _rival_slots(state, owner)))
+        if could_evict(state, head.queued, owner)
+        and ProtectedStarts(state, head.queued).includes(plan)
+    ]
+    if not rivals or not _can_start(state, owner):
+        return False
+    return any(
+        _can_start(state, rival, ignored_id=owner.request_id) and not _can_start(state, rival)
+        for rival in rivals
+    )
+
+
+def _rival_slots(state: State, queued: Queued) -> SlotMask:
+    """Select the buckets whose requests might preempt this one."""
+    buckets = state.queue.buckets
+    # Without reclaim, only a higher priority or subpriority can preempt.
+    if state.queue.settings.reclaim == NO_RECLAIM:
+        return buckets.all_slots() & buckets.above(queued)
+    return buckets.all_slots()
+
+
+def _strongest(state: State, slots: SlotMask) -> Column:
+    """Return up to `HEADS_MAX` of the slots, by descending priority and then by age."""
+    buckets = state.queue.buckets
+    rivals = np.flatnonzero(slots)
+    work.spend(len(rivals) // 10)
+    order = np.lexsort(
+        (buckets.head[rivals], -buckets.subpriority[rivals], -buckets.priority[rivals])
+    )
+    return rivals[order][:HEADS_MAX]
+
+
+def _heads(state: State, slots: Column) -> Iterator[PendingRequest]:
+    for slot in work.counted(slots.tolist(), 20):
+        yield state.queue.requests[state.queue.buckets.at(slot).head]
+
+
+def _can_start(state: State, queued: Queued, ignored_id: int = 0) -> bool:
+    result = try_start(state, queued, compile_pending(state, queued), ignored_id=ignored_id)
+    return not isinstance(result, Blocked)

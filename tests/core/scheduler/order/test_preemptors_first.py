@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.core.model import commands as c
-from raftalloc.core.model.events import Granted, Preempting
+from raftalloc.core.model.events import Granted, Preempting, Promised, Queued
 from raftalloc.core.model.placement_spec import PlacementSpec
 from tests.core.support.commands import allocate, node, quota_with
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
@@ -64,6 +64,32 @@ def test_request_that_cannot_be_preempted_keeps_its_turn(low, high):
         [FIFO], request("low", c.LOW, **low), request("high", c.HIGH, **high)
     )
     assert (granted[0], victims) == ("low", [])
+
+
+def compete_for_planned_node(settings, **options):
+    """Plan LOW's start on a busy node, queue HIGH behind it, and free the node early."""
+    running = allocate("running", cpu=3, duration_ms=HOUR, protected=True)
+    harness = Harness(node("n", cpu=4), *settings, running, request("low", c.LOW), **options)
+    harness.submit(allocate("overtaker", cpu=1, duration_ms=MINUTE, wait_ms=DAY))
+    assert harness.values(Promised, "request_id") == harness.values(Queued, "request_id")
+    harness.submit(request("high", c.HIGH))
+    harness.advance(2 * MINUTE)
+    grant = harness.live_grants()[0]
+    harness.submit(c.Release(grant.allocation_id, grant.token, grant.agent_id))
+    harness.advance(2 * MINUTE)
+    return harness.values(Granted, "agent_id")[2:], harness.values(Preempting, "agent_id")
+
+
+def test_planned_start_does_not_keep_out_a_preemptor():
+    assert compete_for_planned_node([FIFO]) == (["high"], [])
+
+
+def test_under_rules_3_a_planned_request_starts_and_is_preempted():
+    assert compete_for_planned_node([FIFO], rules=3) == (["low", "high"], ["low"])
+
+
+def test_planned_start_is_kept_without_preemption():
+    assert compete_for_planned_node([c.SetQueue(order=c.FIFO)]) == (["low"], [])
 
 
 @pytest.mark.parametrize(("hours", "winner"), [(3, "high"), (4, "low")])
