@@ -22,6 +22,13 @@ _ACTIONS: Final = (
     "requested", "rejected", "ungated", "resized", "released", "evicted", "eviction_blocked", "not_bound",
     "rebound", "suspended", "resumed", "requeued",
 )  # fmt: skip
+_HELP: Final = {
+    "pods": f"Pods that hold or await resources: {', '.join(_STAGES)}.",
+    "actions": f"Actions taken for pods: {', '.join(_ACTIONS)}.",
+    "queue_depth": "Unfinished work on nodes, pods, explanations, handover and events.",
+    "errors": "Failed attempts at work, which are logged and retried.",
+    "lists": "Complete lists of nodes and pods. Growth means that watches are interrupted.",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,14 +62,14 @@ class ControllerMetrics(Collector):
         yield GaugeMetricFamily(f"{_PREFIX}_nodes", "Kubernetes nodes.", sample.nodes)
         pods = {**dict.fromkeys(_STAGES, 0), **sample.pods}
         actions = {**dict.fromkeys(_ACTIONS, 0), **sample.actions}
-        for family, name, text, label, values in (
-            (GaugeMetricFamily, "pods", "Pods that hold or await resources.", "stage", pods),
-            (CounterMetricFamily, "actions", "Actions taken for pods.", "action", actions),
-            (GaugeMetricFamily, "queue_depth", "Unfinished work.", "queue", sample.queue_depths),
-            (CounterMetricFamily, "errors", "Failed attempts at work.", "queue", sample.errors),
-            (CounterMetricFamily, "lists", "Complete lists read.", "resource", sample.lists),
+        for family, name, label, values in (
+            (GaugeMetricFamily, "pods", "stage", pods),
+            (CounterMetricFamily, "actions", "action", actions),
+            (GaugeMetricFamily, "queue_depth", "queue", sample.queue_depths),
+            (CounterMetricFamily, "errors", "queue", sample.errors),
+            (CounterMetricFamily, "lists", "resource", sample.lists),
         ):
-            metric = family(f"{_PREFIX}_{name}", text, labels=[label])
+            metric = family(f"{_PREFIX}_{name}", _HELP[name], labels=[label])
             for value, count in values.items():
                 metric.add_metric([value], count)
             yield metric

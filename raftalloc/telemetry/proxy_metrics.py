@@ -76,13 +76,17 @@ class ProxyMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         sample = self._sample()
         responses = CounterMetricFamily(
-            f"{_PREFIX}_responses", "Ended calls.", labels=["upstream", "status", "code"]
+            f"{_PREFIX}_responses",
+            "Ended calls. The status is 499 if the caller left, and code names the proxy's own errors.",
+            labels=["upstream", "status", "code"],
         )
         initial = {(name, *each): 0 for name in self._upstreams for each in _INITIAL_RESPONSES}
         for (upstream, status, code), count in {**initial, **sample.responses}.items():
             responses.add_metric([upstream, str(status), code], count)
         yield responses
-        calls = GaugeMetricFamily(f"{_PREFIX}_calls", "Open calls.", labels=["upstream", "state"])
+        calls = GaugeMetricFamily(
+            f"{_PREFIX}_calls", "Open calls, waiting or running.", labels=["upstream", "state"]
+        )
         for upstream in self._upstreams:
             for state, is_admitted in ("waiting", False), ("running", True):
                 calls.add_metric([upstream, state], sample.calls.get((upstream, is_admitted), 0))

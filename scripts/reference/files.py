@@ -10,6 +10,8 @@ from raftalloc.server.setup.json_schema import build_json_schema
 from scripts.reference import DOCS, ROOT, pages
 from scripts.reference.limits import limits_page
 from scripts.reference.markdown import join_blocks
+from scripts.reference.metrics import metrics_page
+from scripts.reference.postgresql import postgresql_page
 from scripts.reference.python import python_page
 
 if TYPE_CHECKING:
@@ -32,7 +34,8 @@ def generate() -> dict[Path, str]:
         "events.md": pages.events_page(),
         "errors.md": pages.errors_page(),
         "limits.md": limits_page(),
-        "metrics.md": pages.metrics_page(),
+        "metrics.md": metrics_page(),
+        "postgresql.md": postgresql_page(),
         "python.md": python_page(),
         "rpcs.md": pages.rpcs_page(),
     }

@@ -1,11 +1,11 @@
-"""The reference pages of commands, configuration, events, errors, metrics and RPCs."""
+"""The reference pages of commands, configuration, events, errors and RPCs."""
 
 from __future__ import annotations
 
 import inspect
 import re
 from collections import Counter
-from dataclasses import fields, replace
+from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc import errors
@@ -13,18 +13,9 @@ from raftalloc.api.v1 import options_pb2
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import load_all
 from raftalloc.core.model import events, rejections
-from raftalloc.core.model.pools import PoolSet
-from raftalloc.core.model.records import KindUse
-from raftalloc.core.query.pools import PoolView
-from raftalloc.core.query.throttle import ProviderSample
-from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
-from raftalloc.telemetry.bill_metrics import BillCollector, BillSample
-from raftalloc.telemetry.gauge_tables import TRUNCATED, TRUNCATED_HELP
-from raftalloc.telemetry.metrics import GaugeSample, Metrics
-from raftalloc.telemetry.state_gauges import TABLES
 from scripts.reference import ROOT
 from scripts.reference.markdown import Row, code_list, paragraphs, table
 
@@ -232,45 +223,6 @@ def errors_page() -> Iterator[str]:
                 (f"`{name}`", f"`{base_name}`", grpc_status, summary, attribute_list(attributes))
             )
     yield table(("Exception", "Base class", "gRPC status", "Description", "Attributes"), rows)
-
-
-def metrics_page() -> Iterator[str]:
-    """Yield the metric reference from a registry with placeholder values."""
-    zeros: list[Any] = [0] * len(fields(GaugeSample))
-    sample = replace(
-        GaugeSample(*zeros),
-        nodes=(("", 0),),
-        certificate_expiry=(("", 0),),
-        kinds=(KindUse("", 0, 0, 0, 0),),
-        rate_limits=(ProviderSample("", 0, False, False, 0),),
-        pools=(
-            PoolView(PoolSet("", 0), (), (), (KindUse("", 0, 0, 0, 0),), PoolSize(0, 0, 0, 0, 0)),
-        ),
-    )
-    metrics = Metrics(replica_id="", cluster_id="", version="")
-    metrics.register_gauges(lambda: sample)
-    metrics.register(BillCollector(lambda: [BillSample(("",) * 5, {"": 0}, 0, 0)]))
-    rows = [
-        (f"`{name}`", "gauge", code_list(group.labels), help_text)
-        for group in TABLES
-        for name, help_text in group.gauges.items()
-    ]
-    rows.append((f"`{TRUNCATED}`", "gauge", code_list(["group"]), TRUNCATED_HELP))
-    # prometheus_client has no public way to read the labels of a metric without samples.
-    for collector in metrics._registry._collector_to_names:
-        for family in collector.collect():
-            if not family.name.startswith("raftalloc_"):
-                continue
-            name = family.name + ("_total" if family.type == "counter" else "")
-            declared = getattr(collector, "_labelnames", None)
-            labels = family.samples[0].labels if declared is None else declared
-            rows.append((f"`{name}`", family.type, code_list(labels), family.documentation))
-    yield "# Metric reference"
-    yield (
-        "Each replica serves these and the standard `process_*` metrics at `/metrics`. The "
-        "[monitoring guide](../guides/monitor.md) covers label values and alerts."
-    )
-    yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))
 
 
 def proto_summary(source: str, declaration: str) -> str:

@@ -259,10 +259,11 @@ def test_promtool_accepts_the_metrics(program: Callable[[str], str]):
 
 
 def test_reference_lists_exactly_the_exported_metrics():
+    replica_section = DOCS.read_text().partition("## Proxy")[0]
     documented = {
         name: (kind, set(re.findall(r"`(\w+)`", labels)))
         for name, kind, labels in re.findall(
-            r"^\| `(raftalloc_\w+)` \| (\w+) \|([^|]*)\|", DOCS.read_text(), re.M
+            r"^\| `(raftalloc_\w+)` \| (\w+) \|([^|]*)\|", replica_section, re.M
         )
     }
     text = populated_metrics().render().decode()
