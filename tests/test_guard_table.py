@@ -9,7 +9,7 @@ TESTS = Path(__file__).resolve().parent
 
 
 def test_every_listed_test_exists():
-    page = (TESTS.parent / "docs/internals/guards.md").read_text(encoding="utf-8")
+    page = (TESTS / "guards.md").read_text(encoding="utf-8")
     listed = re.findall(r"`([\w/]+\.py)::(\w+)`", page)
     assert listed
     assert [name for file, name in listed if f"def {name}(" not in (TESTS / file).read_text()] == []

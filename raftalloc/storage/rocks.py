@@ -68,7 +68,7 @@ _BASE_LEVEL_BYTES: Final = 32 << 20
 level. RocksDB's default sizes, 64 and 256 MiB, let that grow to more than twice the work.
 """
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
-"""Combined flush and compaction rate limit. Too low to sustain 20 MB/s of appended blocks."""
+"""Limits flushes and compactions, to keep log syncs short. Too low to sustain 20 MB/s of appended blocks."""
 _BLOCK_PREFIX: Final = b"b"
 _SECONDARY_PREFIX: Final = b"k"
 _METADATA_KEY: Final = b"n"

@@ -1,6 +1,6 @@
 """Malformed, oversized and excessive input against a real replica on loopback.
 
-docs/internals/guards.md lists these tests with those of the other guards.
+tests/guards.md lists these tests with those of the other guards.
 """
 
 from __future__ import annotations
