@@ -3,6 +3,10 @@
 One real replica with default settings runs on a clock that advances between steps of `workload`.
 It is never restarted during the month, since that would hide a leak. Instead, its data directory is
 copied at both times, and the copies are started afterwards.
+
+CPU per task is the mean over the first and the last third, because retention's cost comes in lumps
+that are days apart. A shared machine's speed drifts by more than the target allows, so it is also
+divided by the CPU time of a fixed workload that runs between the steps.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import urllib.request
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Final
 
 import psutil
@@ -26,6 +31,7 @@ from raftalloc.service.reads.past_states import IDLE_SECONDS
 from tools.bench.aged.clock import ClockOffset, OffsetCluster
 from tools.bench.aged.workload import STEP_MS, STEPS_PER_DAY, Size, Workload
 from tools.bench.figures import Figures
+from tools.bench.guard import reference_workload
 from tools.bench.profiling.machine import child_pids, cpu_seconds, resident_mb
 from tools.bench.registry import Bench, Context
 from tools.bench.support.harness import BenchCluster
@@ -33,22 +39,22 @@ from tools.bench.support.harness import BenchCluster
 NAME: Final = "aged"
 MONTH: Final = Size(days=30, holders=1_000, clients=20_000)
 QUICK: Final = Size(days=3, holders=20, clients=60)
-CPU_DAYS: Final = 3
-"""CPU per task is the mean of this many days, so that it includes snapshots and compactions."""
+STEPS_PER_REFERENCE: Final = 4
 TARGET: Final = 1.25
 THIRD: Final = "a third"
 END: Final = "the end"
 _QUERY_WORKER: Final = "raftalloc.server.worker.main"
 _REPLICA: Final = "n1"
-_COMPARED: Final = ("memory", "memory with workers", "snapshot", "restart", "CPU per task")
+_COMPARED: Final = ("memory", "memory with workers", "snapshot", "restart", "relative CPU per task")
 
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """The replica's CPU time and the finished tasks at the end of a day."""
+    """The replica's CPU time, the finished tasks and the runs of the fixed workload, up to a day's end."""
 
     cpu_seconds: float
     tasks: int
+    reference_runs: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,23 +93,26 @@ async def _run_month(
     await workload.set_up()
     pid = cluster.pid(_REPLICA)
     labels = {size.days // 3: THIRD, size.days: END}
-    progress = [_Progress(_total_cpu_seconds(pid), 0)]
+    progress = [_Progress(_total_cpu_seconds(pid), 0, 0)]
+    reference_ms: list[float] = []
     copies = []
     peak_mb = 0.0
     for day in range(1, size.days + 1):
         for step in range((day - 1) * STEPS_PER_DAY, day * STEPS_PER_DAY):
             offset.ms += STEP_MS
             await workload.run_step(step)
+            if step % STEPS_PER_REFERENCE == 0:
+                reference_ms.append(_time_reference_ms())
         await _observe(cluster, workload)
-        progress.append(_Progress(_total_cpu_seconds(pid), workload.counts["tasks"]))
+        tasks = workload.counts["tasks"]
+        progress.append(_Progress(_total_cpu_seconds(pid), tasks, len(reference_ms)))
         peak_mb = max(peak_mb, resident_mb(pid))
         context.log(
             f"day {day}: {resident_mb(pid, children=False):.0f} MB, "
             f"{resident_mb(pid):.0f} MB with workers, {_cpu_ms_per_task(progress[-2:]):.1f} ms per task"
         )
         if label := labels.get(day):
-            cpu_ms = _cpu_ms_per_task(progress[-CPU_DAYS - 1 :])
-            context.figures.add(NAME, f"CPU per task at {label}", cpu_ms, "ms")
+            _record_cpu(context.figures, label, progress[day - size.days // 3 :], reference_ms)
             await _record_sizes(context.figures, cluster, label)
             copies.append(_copy_data(cluster, label, offset.ms))
     context.figures.add(NAME, "highest daily memory with workers", peak_mb, "MB")
@@ -121,6 +130,23 @@ def _total_cpu_seconds(pid: int) -> float:
 def _cpu_ms_per_task(days: list[_Progress]) -> float:
     seconds = days[-1].cpu_seconds - days[0].cpu_seconds
     return 1000 * seconds / (days[-1].tasks - days[0].tasks)
+
+
+def _time_reference_ms() -> float:
+    started = time.thread_time()
+    reference_workload()
+    return 1000 * (time.thread_time() - started)
+
+
+def _record_cpu(
+    figures: Figures, label: str, days: list[_Progress], reference_ms: list[float]
+) -> None:
+    """Record CPU per task over some days, in milliseconds and relative to the fixed workload."""
+    cpu_ms = _cpu_ms_per_task(days)
+    mean_reference_ms = fmean(reference_ms[days[0].reference_runs : days[-1].reference_runs])
+    figures.add(NAME, f"CPU per task at {label}", cpu_ms, "ms")
+    figures.add(NAME, f"fixed workload at {label}", mean_reference_ms, "ms")
+    figures.add(NAME, f"relative CPU per task at {label}", cpu_ms / mean_reference_ms, "workloads")
 
 
 async def _observe(cluster: OffsetCluster, workload: Workload) -> None:
@@ -190,6 +216,11 @@ def relate(figures: Figures) -> None:
             (NAME, f"{name} at {END}"),
             [(NAME, f"{name} at {THIRD}", 1.0)],
         )
+    figures.relate(
+        f"CPU per task at {END} / at {THIRD}, uncorrected for the machine's speed",
+        (NAME, f"CPU per task at {END}"),
+        [(NAME, f"CPU per task at {THIRD}", 1.0)],
+    )
 
 
 BENCH: Final = Bench(NAME, "a replica's cost after a simulated month of work", measure, relate)
