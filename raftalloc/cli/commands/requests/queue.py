@@ -296,7 +296,9 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
 def _format_demand(request: types_pb2.Allocation) -> str:
     """Format the amounts of one member, and the number of members if several wait."""
     amounts = output.format_amounts(request.resources)
-    return f"{amounts} ({request.waiting_count} members)" if request.waiting_count > 1 else amounts
+    if request.waiting_count > 1:
+        return f"{amounts} (each of {request.waiting_count} members)"
+    return amounts
 
 
 def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
@@ -306,7 +308,10 @@ def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
     if estimate.start_ms:
         return output.format_time(estimate.start_ms)
     has_history = estimate.likely.unknown not in ("", "NO_HISTORY")
-    return (estimate.likely if has_history else estimate).unknown.lower().replace("_", " ") or "-"
+    reason = (estimate.likely if has_history else estimate).unknown
+    if reason == "NOT_READY":
+        return "being estimated"
+    return reason.lower().replace("_", " ") or "-"
 
 
 def _format_planned_start(row: queue_pb2.ListQueueResponse.Row) -> str:

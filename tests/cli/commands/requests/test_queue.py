@@ -65,4 +65,4 @@ def test_list_shows_the_likely_range(fake_cluster, raftalloc):
 def test_list_shows_how_many_members_wait(fake_cluster, raftalloc):
     request = types_pb2.Allocation(id=7, resources={"cpu": 1000}, waiting_count=2)
     fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": request}]))
-    assert "cpu=1 (2 members)" in raftalloc("queue", "list").stdout
+    assert "cpu=1 (each of 2 members)" in raftalloc("queue", "list").stdout

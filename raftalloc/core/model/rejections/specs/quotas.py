@@ -135,7 +135,7 @@ SPECS: Final = (
                 "usage",
                 "not enough {kind} budget in quota {subject}: the call needs {asked_time}, and "
                 "{left_time} of {budget_time} is left",
-                "raise it with `raftalloc quota update --budget`",
+                "raise the budget with `raftalloc quota update --budget`",
             ),
             Variant(
                 "caller.workflow_id",
