@@ -23,9 +23,11 @@ from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.turn import Turn
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 HEADS_MAX = 64
@@ -66,24 +68,27 @@ def find_preemptor(
     return None if chosen is pending else chosen
 
 
-def is_plan_futile(state: State, pending: PendingRequest) -> bool:
+def is_plan_futile(state: State, pending: PendingRequest, turn: Turn) -> bool:
     """Return whether a request could start now, but only its plan keeps out one that could preempt it."""
     owner = pending.queued
     plan = state.planned_starts.by_id.get(owner.request_id)
     if plan is None or not state.rules.yielding_plans or not is_at_risk(state, pending):
         return False
-    # Every head is checked, since screening rules out exactly those that the plan blocks.
-    rivals = [
-        head.queued
-        for head in _heads(state, _strongest(state, _rival_slots(state, owner)))
-        if could_evict(state, head.queued, owner)
-        and ProtectedStarts(state, head.queued).includes(plan)
-    ]
-    if not rivals or not _can_start(state, owner):
+    if isinstance(turn.try_start(owner), Blocked):
         return False
+    # These are not limited to the candidates, since screening rules out those that the plan blocks.
+    heads = _heads(state, _strongest(state, _rival_slots(state, owner)))
     return any(
-        _can_start(state, rival, ignored_id=owner.request_id) and not _can_start(state, rival)
-        for rival in rivals
+        could_evict(state, head.queued, owner) and _is_blocked_only_by(state, head.queued, plan)
+        for head in heads
+    )
+
+
+def _is_blocked_only_by(state: State, queued: Queued, plan: PlannedStart) -> bool:
+    return (
+        ProtectedStarts(state, queued).includes(plan)
+        and _can_start(state, queued, ignored_id=plan.event.request_id)
+        and not _can_start(state, queued)
     )
 
 
