@@ -304,6 +304,10 @@ class Oracle:
         attempt = (origin.session, origin.sequence, origin.key, origin.key and origin.principal)
         code = outcome.rejection.code if outcome.rejection else ""
         first = self.attempts.get(attempt)
+        if origin.key and isinstance(envelope.command, commands.OpenSession):
+            # Its key is stored apart, so that another command can still use it.
+            attempt = (*attempt, "open")
+            first = self.attempts.get(attempt, first)
         of_token = outcome.rejection is not None and outcome.rejection.field == "token"
         if code in IDEMPOTENCY_CODES and not of_token and not outcome.replayed:
             assert [type(e) for e in emitted] == [events.Refused], "a rejected retry had an effect"

@@ -1,5 +1,7 @@
 """Invariants of victims and requeueing. `preemption/test_properties.py` checks the selection."""
 
+from dataclasses import replace
+
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.saved_request import NO_REQUEUE
 from tests.core.oracle import admission
@@ -82,6 +84,8 @@ def check_saved_request(grant: events.Granted, source: admission.Source, since_m
         return
     wait_ms = source.deadline_ms - since_ms if isinstance(source, events.Queued) else source.wait_ms
     assert grant.again.wait_ms == wait_ms
+    if source.constraints and not grant.node_id:
+        source = replace(source, terms=replace(source.terms, constrains_providers=True))
     for name in SAVED_FIELDS:
         assert getattr(grant.again, name) == getattr(source, name)
 
