@@ -8,6 +8,9 @@ take a turn. `candidates` selects the buckets that the admission pass has yet to
 
 The later request may be blocked by nothing but the planned start of the first. With the rule
 `yielding_plans`, the first then gives up that plan, and gets a new one when it is next overtaken.
+
+The later request may instead need victims. If it has just become a head, its victim search is due but
+has yet to run. With the rule `searches_first`, admission pauses so that it can claim the capacity.
 """
 
 from __future__ import annotations
@@ -81,6 +84,21 @@ def is_plan_futile(state: State, pending: PendingRequest, turn: Turn) -> bool:
     return any(
         could_evict(state, head.queued, owner) and _is_blocked_only_by(state, head.queued, plan)
         for head in heads
+    )
+
+
+def awaits_search(state: State, pending: PendingRequest, turn: Turn) -> bool:
+    """Return whether a request could start now, but a blocked one that could preempt it is due to search."""
+    if not state.rules.searches_first or not is_at_risk(state, pending):
+        return False
+    queued = pending.queued
+    if state.deadlines.due(state.now_ms) is None or isinstance(turn.try_start(queued), Blocked):
+        return False
+    return any(
+        0 < state.queue.search_due_ms(head) <= state.now_ms
+        and could_evict(state, head.queued, queued)
+        and not _can_start(state, head.queued)
+        for head in _heads(state, _strongest(state, _rival_slots(state, queued)))
     )
 
 

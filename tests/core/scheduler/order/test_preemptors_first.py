@@ -92,6 +92,19 @@ def test_planned_start_is_kept_without_preemption():
     assert compete_for_planned_node([c.SetQueue(order=c.FIFO)]) == (["low"], [])
 
 
+@pytest.mark.parametrize(("rules", "victims"), [(4, ["running"]), (3, ["running", "small"])])
+def test_new_head_searches_for_victims_before_its_capacity_is_backfilled(rules, victims):
+    settings = c.SetQueue(backfill=c.GREEDY, preemption=c.LOWER_PRIORITY, min_run_ms=0)
+    running = allocate("running", cpu=3, priority=c.LOW)
+    harness = Harness(settings, node("shared", cpu=4), running, node("other", cpu=4), rules=rules)
+    # These end together, which frees one whole node and one core of the shared one.
+    harness.submit(*(allocate(cpu=cpu, duration_ms=HOUR, protected=True) for cpu in (4, 1)))
+    harness.submit(request("high", c.HIGH), request("high", c.HIGH))
+    harness.submit(allocate("small", cpu=1, priority=c.LOW, wait_ms=DAY))
+    harness.advance(HOUR)
+    assert harness.values(Preempting, "agent_id") == victims
+
+
 @pytest.mark.parametrize(("hours", "winner"), [(3, "high"), (4, "low")])
 def test_under_rules_3_an_aged_request_yields_until_it_is_overdue(hours, winner):
     requests = request("low", c.LOW), request("high", c.HIGH)
