@@ -10,7 +10,7 @@ The later request may be blocked by nothing but the planned start of the first. 
 `yielding_plans`, the first then gives up that plan, and gets a new one when it is next overtaken.
 
 The later request may instead need victims. If it has just become a head, its victim search is due but
-has yet to run. With the rule `searches_first`, admission pauses so that it can claim the capacity.
+has yet to run. With the rule `searches_first`, admission pauses until that search has run.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def find_preemptor(
 
 
 def is_plan_futile(state: State, pending: PendingRequest, turn: Turn) -> bool:
-    """Return whether a request could start now, but only its plan keeps out one that could preempt it."""
+    """Return whether a request could start now, and its plan alone blocks a possible preemptor."""
     owner = pending.queued
     plan = state.planned_starts.by_id.get(owner.request_id)
     if plan is None or not state.rules.yielding_plans or not is_at_risk(state, pending):
@@ -88,7 +88,7 @@ def is_plan_futile(state: State, pending: PendingRequest, turn: Turn) -> bool:
 
 
 def awaits_search(state: State, pending: PendingRequest, turn: Turn) -> bool:
-    """Return whether a request could start now, but a blocked one that could preempt it is due to search."""
+    """Return whether a request could start now, but a possible preemptor has a victim search due."""
     if not state.rules.searches_first or not is_at_risk(state, pending):
         return False
     queued = pending.queued
