@@ -417,6 +417,28 @@ def _describe_grants(token: int) -> str:
     return f"fencing token {token}" if is_restored else f"{output.pluralize(token, 'grant')} so far"
 
 
+def print_replica_warnings(statuses: Statuses, *, has_leader: bool) -> None:
+    """Warn about each replica that runs but cannot serve, with the remedy."""
+    for response in _successful_responses(statuses):
+        if response.divergence:
+            warning = f"{response.replica_id} has stopped serving: {response.divergence}"
+            note = "to rebuild it: stop it, move events/ and diverged.json out of its data directory, and start it"
+            output.print_line(warning, note=note, error=True)
+        if response.forwarding_problem:
+            output.print_line(f"{response.replica_id}: {response.forwarding_problem}", error=True)
+        if response.removed:
+            warning = f"{response.replica_id} was removed from the cluster; stop its process"
+            output.print_line(warning, error=True)
+        elif response.without_seat and not response.divergence:  # A diverged replica stops Raft.
+            warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
+            note = (
+                f"if it lost its disk: raftalloc replica replace {response.replica_id}"
+                if has_leader or response.leader_id
+                else "start the other replicas; if a majority lost their data, see `raftalloc restore --help`"
+            )
+            output.print_line(warning, note=note, error=True)
+
+
 def _print_status(statuses: Statuses, summary: Health) -> None:
     output.console().print(replicas_table(statuses))
     responses = _successful_responses(statuses)
@@ -468,24 +490,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
         output.print_line(
             "replicas have DIVERGED: their digests differ at the same index", error=True
         )
-    for response in responses:
-        if response.divergence:
-            warning = f"{response.replica_id} has stopped serving: {response.divergence}"
-            note = "to rebuild it: stop it, move events/ and diverged.json out of its data directory, and start it"
-            output.print_line(warning, note=note, error=True)
-        if response.forwarding_problem:
-            output.print_line(f"{response.replica_id}: {response.forwarding_problem}", error=True)
-        if response.removed:
-            warning = f"{response.replica_id} was removed from the cluster; stop its process"
-            output.print_line(warning, error=True)
-        elif response.without_seat and not response.divergence:  # A diverged replica stops Raft.
-            warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
-            note = (
-                f"if it lost its disk: raftalloc replica replace {response.replica_id}"
-                if summary.leader or response.leader_id
-                else "start the other replicas; if a majority lost their data, see `raftalloc restore --help`"
-            )
-            output.print_line(warning, note=note, error=True)
+    print_replica_warnings(statuses, has_leader=bool(summary.leader))
     for warning in certificate_warnings(responses, system_time_s()):
         output.print_line(warning, error=True)
     if summary.violation:

@@ -13,7 +13,7 @@ from rich.live import Live
 from raftalloc.agent.allocators import running_clusters
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.cli import listen_host, output
-from raftalloc.cli.commands.cluster.status import replicas_table
+from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
 from raftalloc.cli.signals import shutdown_event
@@ -268,6 +268,8 @@ async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) ->
     """Wait for every replica and a leader, register this machine if asked, and return the leader."""
     await cluster.wait_responsive()
     leader = await cluster.wait_leader()
+    if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
+        print_replica_warnings(await cluster.statuses(), has_leader=True)
     if register:
         async with Client(cluster.endpoints, tls=cluster.tls, token="") as client:
             node_id = await register_this_machine(client)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -120,6 +121,22 @@ def test_any_ports_avoids_a_port_in_use(tmp_path, monkeypatch, raftalloc):
         result = raftalloc("up", "--replicas", "1", "--detach", "--any-ports")
         assert result.exit_code == Exit.OK, result.stderr
         assert raftalloc("down").exit_code == Exit.OK
+
+
+@pytest.mark.slow
+def test_up_names_a_replica_that_lost_its_data(tmp_path, monkeypatch, raftalloc):
+    monkeypatch.chdir(tmp_path)
+    try:
+        assert "replica replace" not in raftalloc("up", "--detach", "--any-ports").stderr
+        while raftalloc("status", "--strict").exit_code != Exit.OK:
+            time.sleep(0.1)
+        raftalloc("down")
+        Path("local/data/n2").rename("lost")
+        restarted = raftalloc("up", "--detach")
+    finally:
+        raftalloc("down")
+    assert restarted.exit_code == Exit.OK
+    assert re.findall(r"replica\s+replace\s+(\w+)", restarted.stderr) == ["n2"]
 
 
 @pytest.mark.slow
