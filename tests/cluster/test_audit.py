@@ -152,6 +152,21 @@ def test_replica_changes_and_backups_name_their_principal(
     assert "leader -> voter" in changes["Admin/TransferLeadership", "", "ok"].summary
 
 
+def test_promotion_to_voter_is_recorded(cluster, cli, run):
+    members = json.loads(cli("replica list --json"))["members"]
+    follower = next(member["replica_id"] for member in members if not member["leader"])
+    cli(f"replica replace {follower}")
+    found = wait_for_records(
+        cluster,
+        lambda records: any("learner -> voter" in each.summary for each in records),
+        kinds="cluster",
+        principal="system:cluster",
+    )
+    (promotion,) = (record for record in run(found) if record.event == "CallRecorded")
+    assert promotion.name == follower
+    assert f"membership.{follower}: learner -> voter" in promotion.summary
+
+
 def test_export_is_signed_and_verifies_without_the_cluster(cluster, cli, tmp_path, monkeypatch):
     cli("quota set research cpu=4")
     cli("quota set research cpu=8")

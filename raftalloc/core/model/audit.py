@@ -44,9 +44,10 @@ class CallRecorded:
     """A call was denied, changed the replicas or their leader, or handed out data in bulk.
 
     Attributes:
-        principal: The caller; `system:cluster` for a count of calls by several principals.
+        principal: The caller; `system:cluster` for a learner's promotion, or for a count of calls by
+            several principals.
         category: `denial`, `cluster` or `disclosure`.
-        method: The RPC; empty for a count of calls to several methods.
+        method: The RPC; empty for a promotion, or for a count of calls to several methods.
         outcome: `denied`, `started`, `ok` or `failed`.
         replica_id: The replica that served the call.
         called_ms: Time of the call.

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.ports import RaftSnapshot
+    from raftalloc.raft.membership import Configuration
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,12 +22,15 @@ class NodeHooks:
         on_gossip: Receives a peer's id and gossip data. Must not raise.
         skip: Called instead of `apply` for an entry marked to be skipped.
         may_apply: Returns whether an index can be applied yet. Polled again on the next tick.
+        on_membership_change: Receives the members before and after a committed change, on the
+            leader that made it. Must not raise.
     """
 
     build_gossip: Callable[[], bytes] = bytes
     on_gossip: Callable[[str, bytes], None] = lambda _replica_id, _data: None
     skip: Callable[[int, bytes], object] = lambda _index, _entry: None
     may_apply: Callable[[int], bool] = lambda _index: True
+    on_membership_change: Callable[[Configuration, Configuration], None] = lambda _old, _new: None
 
 
 class NoSnapshotMachine:

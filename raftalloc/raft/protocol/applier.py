@@ -149,11 +149,19 @@ class Applier:
         if kind == REGULAR:
             return self._execute_proposal(index, command[1:])
         if kind == MEMBERSHIP[0]:
-            self._configurations.disconnect_removed_peers()
+            self._execute_membership_change(index)
             return index
         if kind != NO_OP:
             raise DataDirectoryError(f"entry {index} of the Raft log has unknown type {kind}")
         return None
+
+    def _execute_membership_change(self, index: int) -> None:
+        configurations = self._configurations
+        configurations.disconnect_removed_peers()
+        # A later leader does not report the change, since it may be replaying an old one.
+        if self._raft.is_leader and self._journal.term_at(index) == self._raft.term:
+            before = configurations.members_as_of(index - 1)
+            self._host.hooks.on_membership_change(before, configurations.members_as_of(index))
 
     def _execute_proposal(self, index: int, entry: bytes) -> object:
         host = self._host

@@ -89,11 +89,15 @@ class Configurations:
     @property
     def committed_members(self) -> Configuration:
         """The latest committed configuration."""
-        return self._as_of(self._raft.commit_index)[1]
+        return self.members_as_of(self._raft.commit_index)
+
+    def members_as_of(self, index: int) -> Configuration:
+        """Return the configuration in effect at `index`; empty if there was none."""
+        return self._as_of(index)[1]
 
     def encode_as_of(self, index: int) -> bytes:
         """Encode the configuration as of `index` for a snapshot; empty if there was none."""
-        members = self._as_of(index)[1]
+        members = self.members_as_of(index)
         return membership.encode(members) if members else b""
 
     def _as_of(self, index: int) -> tuple[int, Configuration]:

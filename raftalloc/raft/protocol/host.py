@@ -39,6 +39,8 @@ class ServiceHooks(Protocol):
 
     def may_apply(self, index: int, /) -> bool: ...
 
+    def on_membership_change(self, before: Configuration, after: Configuration, /) -> None: ...
+
 
 class Host(Protocol):
     """Implemented and documented by `node.member.RaftNode`."""

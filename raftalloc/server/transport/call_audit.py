@@ -15,11 +15,11 @@ from raftalloc.errors import RaftallocError, Unauthenticated
 from raftalloc.values.text import escape_invisible
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from google.protobuf.message import Message
 
-    from raftalloc.ports import Consensus
+    from raftalloc.ports import Consensus, RaftMember
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry
@@ -55,7 +55,7 @@ class CallAuditor:
         """Record a call that failed with Forbidden or Unauthenticated."""
         is_unknown = isinstance(error, Unauthenticated)
         self._metrics.record_denials("unauthenticated" if is_unknown else "forbidden")
-        command = self._command(audit.DENIAL, rpc, audit.DENIED, detail=_clean(str(error)))
+        command = self._command(audit.DENIAL, rpc.name, audit.DENIED, detail=_clean(str(error)))
         self._log.add(_clean(call.principal), command)
 
     def count_ownership_denials(self, entry: AppliedEntry) -> None:
@@ -65,6 +65,21 @@ class CallAuditor:
         ):
             self._metrics.record_denials("ownership", len(denied))
 
+    def record_promotions(self, before: Sequence[RaftMember], after: Sequence[RaftMember]) -> None:
+        """Record the learners that this leader has made voters, which no call asked for."""
+        learner_ids = {member.replica_id for member in before if not member.is_voter}
+        for member in after:
+            if member.is_voter and member.replica_id in learner_ids:
+                command = self._command(
+                    audit.CLUSTER,
+                    "",
+                    audit.OK,
+                    target=member.replica_id,
+                    membership=_roles(after, self._replica_id),
+                    previous_membership=_roles(before, self._replica_id),
+                )
+                self._log.add(audit.SYSTEM_PRINCIPAL, command)
+
     async def serve(self, rpc: Rpc, handler: Handler, request: Message, call: Call) -> Message:
         """Run and record a call of one of the `RECORDED_CLASSES`."""
         if rpc.audit == audit.CLUSTER:
@@ -72,7 +87,9 @@ class CallAuditor:
         response = await handler(request, call)
         # A backup must work without a quorum, so the record follows the call.
         detail = _clean(text_format.MessageToString(request, as_one_line=True))
-        self._log.add(call.principal, self._command(audit.DISCLOSURE, rpc, audit.OK, detail=detail))
+        self._log.add(
+            call.principal, self._command(audit.DISCLOSURE, rpc.name, audit.OK, detail=detail)
+        )
         return response
 
     async def _change_cluster(
@@ -81,10 +98,12 @@ class CallAuditor:
         """Record the call before it acts, since this replica may not be able to afterwards."""
         target = _clean(getattr(request, "replica_id", "") or getattr(request, "to_replica_id", ""))
         detail = _clean(text_format.MessageToString(request, as_one_line=True))
-        before = self._membership(self._replica_id)
+        before = _roles(self._consensus.members, self._replica_id)
 
         def describe(outcome: str, detail: str, **roles: tuple[tuple[str, str], ...]) -> RecordCall:
-            return self._command(audit.CLUSTER, rpc, outcome, detail=detail, target=target, **roles)
+            return self._command(
+                audit.CLUSTER, rpc.name, outcome, detail=detail, target=target, **roles
+            )
 
         await self._log.add_now(call.principal, describe(audit.STARTED, detail, membership=before))
         try:
@@ -92,23 +111,20 @@ class CallAuditor:
         except RaftallocError as error:
             self._log.add(call.principal, describe(audit.FAILED, _clean(str(error))))
             raise
-        after = self._membership(getattr(response, "leader_id", self._consensus.leader_id))
+        leader_id = getattr(response, "leader_id", self._consensus.leader_id)
+        after = _roles(self._consensus.members, leader_id)
         done = describe(audit.OK, detail, membership=after, previous_membership=before)
         self._log.add(call.principal, done)
         return response
 
-    def _command(self, category: str, rpc: Rpc, outcome: str, **fields: Any) -> RecordCall:
+    def _command(self, category: str, method: str, outcome: str, **fields: Any) -> RecordCall:
         now_ms = self._clock.now_ms()
-        return RecordCall(category, rpc.name, outcome, self._replica_id, now_ms, **fields)
+        return RecordCall(category, method, outcome, self._replica_id, now_ms, **fields)
 
-    def _membership(self, leader_id: str) -> tuple[tuple[str, str], ...]:
-        roles = {
-            member.replica_id: "voter" if member.is_voter else "learner"
-            for member in self._consensus.members
-        }
-        return tuple(
-            (name, "leader" if name == leader_id else role) for name, role in roles.items()
-        )
+
+def _roles(members: Sequence[RaftMember], leader_id: str) -> tuple[tuple[str, str], ...]:
+    roles = {member.replica_id: "voter" if member.is_voter else "learner" for member in members}
+    return tuple((name, "leader" if name == leader_id else role) for name, role in roles.items())
 
 
 def _clean(text: str) -> str:

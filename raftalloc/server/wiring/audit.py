@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftalloc.audit.archive import Archive, owner_name
@@ -90,6 +90,7 @@ def open_audit(
         metrics=metrics,
     )
     engine.observe("audit", auditor.count_ownership_denials)
+    consensus.hooks = replace(consensus.hooks, on_membership_change=auditor.record_promotions)
     source = BlockSource(engine.history, archive, owner_name(config.cluster_id, context.replica_id))
     trail = AuditTrail(engine=engine, source=source, issuer=issuer, clock=clock)
     return Audit(trail, auditor, archiver)

@@ -16,6 +16,7 @@ from raftalloc.errors import (
 )
 from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
+from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.protocol.conf_change import ConfChanger
 from tests.raft.support.simulated import SimulatedCluster
 from tools.support.waiting import until
@@ -349,3 +350,35 @@ def test_learners_count_towards_the_voter_limit():
     with pytest.raises(Rejected) as raised:
         membership.add_learner(members, new_member("h", ""))
     assert raised.value.code == membership.TOO_MANY_REPLICAS
+
+
+def test_membership_change_is_reported_once_by_the_leader(tmp_path: Path, run_virtual: Run):
+    reports = []
+
+    def listen(replica: Replica) -> None:
+        def report(before, after) -> None:
+            counts = len(membership.voter_ids(before)), len(membership.voter_ids(after))
+            reports.append((replica.replica_id, *counts))
+
+        replica.hooks = NodeHooks(on_membership_change=report)
+
+    async def scenario() -> str:
+        cluster = SimulatedCluster(tmp_path, 3)
+        await cluster.start()
+        leader = await cluster.leader()
+        for replica in cluster.replicas.values():
+            listen(replica)
+        await leader.replace_member(cluster.others(leader)[0])
+        await until(lambda: len(reports) == 2)
+        # A restart replays both changes.
+        await cluster.stop()
+        await cluster.start()
+        for replica in cluster.replicas.values():
+            listen(replica)
+        await (await cluster.leader()).propose(b"after the restart")
+        await cluster.converge()
+        await cluster.stop()
+        return leader.replica_id
+
+    leader_id = run_virtual(scenario())
+    assert reports == [(leader_id, 3, 2), (leader_id, 2, 3)]
