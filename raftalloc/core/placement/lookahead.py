@@ -70,11 +70,12 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
     spare = spare_table(state)
     fleet = state.fleet
     is_live = capacity.free is fleet.matrix.free and capacity.device_free is fleet.device_free
-    # The cache key below covers neither tentative changes nor claims.
-    if not is_live or state.planned_starts.claims:
+    if not is_live:  # The cache key below does not cover tentative changes.
         return _find_horizons(state, capacity, demand)
     # Cache the last result: the search for how long a request can run before a reservation repeats it.
-    key = demand, fleet.version, fleet.matrix.version, spare.version
+    plans = state.planned_starts
+    claims_version = plans.version if plans.claims else 0
+    key = demand, fleet.version, fleet.matrix.version, spare.version, claims_version
     if spare.last_horizons is not None:
         cached_key, horizons = spare.last_horizons
         if cached_key == key:
@@ -95,9 +96,12 @@ def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Colu
     np.minimum.at(horizons, arrays.rows.take(short_points), arrays.times.take(short_points))
     # At a claim's start the exact check counts victims as ended, which the table does not. So the
     # table gives no bound for claimed rows.
-    for request_id in state.planned_starts.claims:
-        claimed = map(fleet.row, state.planned_starts.by_id[request_id].amounts)
-        horizons[[row for row in claimed if row >= 0]] = FOREVER_MS
+    plans = state.planned_starts
+    if plans.claims:
+        work.spend(len(plans.claims) // 4)
+        claimed = [name for request_id in plans.claims for name in plans.by_id[request_id].amounts]
+        rows = np.fromiter(map(fleet.row, claimed), np.int64, len(claimed))
+        horizons[rows[rows >= 0]] = FOREVER_MS  # A removed supplier has row -1.
     return horizons
 
 

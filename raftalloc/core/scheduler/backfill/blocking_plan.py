@@ -11,6 +11,8 @@ Without the rule `recorded_blockers`, no plan is named.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
@@ -20,7 +22,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.quota.checks import Shortfall
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, try_around
-from raftalloc.core.state.queue.planned_starts import PlannedStart, PlannedStarts
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
@@ -28,6 +30,25 @@ KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
 
 It is not named, because it may be another tenant's. The second argument is the field to blame.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class _Prefix:
+    """A view of the protected plans up to index `last`, without the holds of capacity waits.
+
+    It copies nothing, because a burst of preemptions can leave a claim on every node.
+    """
+
+    protected: ProtectedStarts
+    positions: Mapping[int, int]
+    """Each plan's index, by request ID."""
+    last: int
+
+    def includes(self, plan: PlannedStart) -> bool:
+        return not plan.is_wait and self.positions[plan.event.request_id] <= self.last
+
+    def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
+        return list(filter(self.includes, self.protected.on_supplier(node_id)))
 
 
 def check_held(
@@ -43,6 +64,7 @@ def check_held(
         return None  # It would not fit even if it could ignore the plans.
     protected = ProtectedStarts(state, queued, extra_starts)
     plans = list(filter(protected.includes, (*state.planned_starts.by_id.values(), *extra_starts)))
+    positions = {plan.event.request_id: index for index, plan in enumerate(plans)}
     # All of `plans` keep capacity. Those below must be passed to the quota and topology checks too,
     # which count claims by themselves.
     quota_plans = protected.without_claims()
@@ -50,11 +72,8 @@ def check_held(
     def blocker_through(last: int) -> Blocked | None:
         """Try the request around only the plans up to index `last`."""
         capacity = FreeCapacity(state)
-        subset = PlannedStarts()
-        for plan in plans[: last + 1]:
-            subset.add(plan.event)
-        capacity.planned_starts = subset
-        included = [plan for plan in quota_plans if plan.event.request_id in subset.by_id]
+        capacity.planned_starts = prefix = _Prefix(protected, positions, last)
+        included = list(filter(prefix.includes, quota_plans))
         result = try_around(state, capacity, queued, demand, included)
         return result if isinstance(result, Blocked) else None
 
