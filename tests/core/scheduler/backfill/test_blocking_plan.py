@@ -7,6 +7,7 @@ from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Promised, PromiseDropped, Queued
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.lookahead import booked_horizons
+from raftalloc.core.placement.timeline import booked_profile
 from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from tests.core.support.commands import allocate, node, reserve
@@ -42,6 +43,7 @@ def test_cached_horizon_follows_the_claims():
     demand = compile_pending(state, harness.events(Queued)[0])
 
     def horizon():
+        booked_profile(state, state.fleet.row("n"))  # This fills the spare capacity table.
         return booked_horizons(state, FreeCapacity(state), demand)[state.fleet.row("n")]
 
     harness.submit(allocate("high", cpu=8, priority=c.HIGH, duration_ms=HOUR, wait_ms=DAY))
