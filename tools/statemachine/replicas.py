@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from itertools import zip_longest
 
 from raftalloc.core import invariants, machine
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.commands import Allocate, Entry
+from raftalloc.core.model.events import Event, Promised, Unpromised
 from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.scheduler.admission import REPLANS_MAX
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
@@ -81,11 +85,21 @@ class Replicas:
         # Older versions have known futile grants, which must stay as released.
         if rules_version == RULES_VERSION:
             self._loops.observe(entry, records, live.now_ms)
-            check_model_limits(live, [record.event for record in records])
+            events = [record.event for record in records]
+            check_model_limits(live, events)
+            _check_plans_converge(events)
         if rules_version >= RULES_3:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
             assert self._busy_entries <= BUSY_ENTRIES_MAX, "settle reaches no fixed point"
+
+
+def _check_plans_converge(events: Sequence[Event]) -> None:
+    searches = Counter(
+        each.request_id for each in events if isinstance(each, Promised | Unpromised)
+    )
+    for request_id, count in searches.items():
+        assert count < REPLANS_MAX, f"request {request_id} was planned {count} times in one entry"
 
 
 def run_seed(seed: int, trace: list[object] | None = None) -> int:

@@ -299,7 +299,8 @@ def _all_heads_planned(state: State, depth: int) -> bool:
 
 def _is_quota_hold(state: State, plan: PlannedStart) -> bool:
     """Return whether a plan is a ranked hold that keeps only quota. Any release can outdate it."""
-    return state.rules.ranked_holds and plan.is_overdue_hold and not plan.amounts
+    is_ranked_hold = state.rules.ranked_holds and plan.is_overdue_hold
+    return is_ranked_hold and overdue.waits_only_for_quota(state, plan)
 
 
 def _shares_matter(state: State) -> bool:

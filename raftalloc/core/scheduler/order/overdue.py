@@ -211,6 +211,12 @@ def _least_recently_tried(state: State, slots: SlotMask) -> PendingRequest | Non
     return state.queue.requests[int(buckets.head[tied].min())]
 
 
+def waits_only_for_quota(state: State, plan: PlannedStart) -> bool:
+    """Return whether a plan was made without placements, because only quota was short."""
+    # An unplaced request's plan never has amounts, but it lists its members if it has placements.
+    return not (plan.event.nodes if state.rules.unplaced_plans else plan.amounts)
+
+
 def is_outdated(state: State, plan: PlannedStart) -> bool:
     """Return whether the plan of a request that `may_hold` must be replaced.
 
@@ -219,7 +225,7 @@ def is_outdated(state: State, plan: PlannedStart) -> bool:
     pending = state.queue.requests[plan.event.request_id]
     if plan.is_claim:
         return False
-    if not plan.amounts:  # The plan keeps only quota.
+    if waits_only_for_quota(state, plan):
         return any(options_within_quota(state, pending.queued))
     # The first search that may give a hold sets `long_running_ms`. If it is unset, the plan is older.
     return pending.long_running_ms == NOT_OVERDUE_YET

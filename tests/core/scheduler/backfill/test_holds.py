@@ -11,7 +11,8 @@ from raftalloc.core.model.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.events import Granted
+from raftalloc.core.model.events import Granted, Promised
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import describe
@@ -215,3 +216,26 @@ def test_release_does_not_try_every_bucket(harness, monkeypatch):
     harness.advance_and_submit(HOUR, Release(1, 1, "a"))
     assert harness.state.live_count() == 1
     assert len(attempts) < 10
+
+
+def plans_before_an_unrelated_grant(backfill, **options):
+    """Return the most plans of one request, when a hold keeps the quota that an unplaced one needs."""
+    unplaced = {"terms": PlacementSpec(unplaced=True), "wait_ms": WEEK}
+    settings = SetQueue(order=commands.FIFO, backfill=backfill)
+    harness = new_harness(settings, node("n1", cpu=8), quota("a", cpu=4), **options)
+    harness.submit(allocate(cpu=2, duration_ms=24 * HOUR, **unplaced))
+    harness.submit(allocate(cpu=4, duration_ms=HOUR, **unplaced), allocate(cpu=2, **unplaced))
+    harness.advance(12 * HOUR)
+    assert harness.submit(allocate("other", cpu=1, priority=LOW)).status == GRANTED
+    owners = [plan.request_id for plan in harness.last_events(Promised)]
+    return max(map(owners.count, owners), default=0)
+
+
+@pytest.mark.parametrize("backfill", commands.BACKFILL_NAMES)
+def test_unplaced_request_behind_a_quota_hold_is_planned_at_most_once(backfill):
+    assert plans_before_an_unrelated_grant(backfill) <= 1
+
+
+def test_rules_3_plan_an_unplaced_request_behind_a_quota_hold_up_to_the_limit():
+    count = plans_before_an_unrelated_grant(commands.CONSERVATIVE, rules=3)
+    assert count == admission.REPLANS_MAX
