@@ -54,8 +54,16 @@ class _Checker:
         self._engine = process.engine
         self._polls = LongPolls(consensus=process.raft, clock=process.clock, limit=1)
         self._notices = NoticesServicer(
-            engine=process.engine, clock=process.clock, read_barrier=process.raft.read_index
+            engine=process.engine, clock=process.clock, read_barrier=self._read_barrier
         )
+        self._awaits_quorum = False
+
+    async def _read_barrier(self) -> None:
+        self._awaits_quorum = True
+        try:
+            await self._process.raft.read_index()
+        finally:
+            self._awaits_quorum = False
 
     async def run(self) -> None:
         while True:
@@ -104,7 +112,9 @@ class _Checker:
 
         call = process.clock.spawn(self._engine.gate.run(poll), "long-poll")
         while not call.done():
-            late = late + 1 if has_changed() or not process.raft.is_leader else 0
+            # A leader must confirm its leadership before it answers, however slow its followers are.
+            can_answer = has_changed() and not self._awaits_quorum
+            late = late + 1 if can_answer or not process.raft.is_leader else 0
             # A flipped bit changes the state without an event.
             if late > LATE_CHECKS_MAX and not self._world.flipped.name:
                 self._world.report_violation(
