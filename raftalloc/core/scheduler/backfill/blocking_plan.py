@@ -43,6 +43,7 @@ class _Prefix:
     positions: Mapping[int, int]
     """Each plan's index, by request ID."""
     last: int
+    """The index of the last plan in the view."""
 
     def includes(self, plan: PlannedStart) -> bool:
         return not plan.is_wait and self.positions[plan.event.request_id] <= self.last

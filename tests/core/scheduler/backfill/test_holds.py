@@ -219,7 +219,7 @@ def test_release_does_not_try_every_bucket(harness, monkeypatch):
 
 
 def plans_before_an_unrelated_grant(backfill, **options):
-    """Return the most plans of one request, when a hold keeps the quota that an unplaced one needs."""
+    """Queue an unplaced request behind a quota hold. Return the most times any request is planned."""
     unplaced = {"terms": PlacementSpec(unplaced=True), "wait_ms": WEEK}
     settings = SetQueue(order=commands.FIFO, backfill=backfill)
     harness = new_harness(settings, node("n1", cpu=8), quota("a", cpu=4), **options)
