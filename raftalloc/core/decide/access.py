@@ -1,10 +1,9 @@
 """Change roles, bindings, tokens and revocations. The server checks the caller's permission.
 
-A *binding* gives a principal a role, optionally limited to a quota or a pool. The second and third
-fields of an `Outcome` are the ID created or affected (0 for none) and the number of changes. `ClaimNodes`
-is the exception: it reports 0 however many nodes it claims.
+The second and third fields of an `Outcome` are the ID created or affected (0 for none) and the number
+of changes. `ClaimNodes` is the exception: it reports 0 however many nodes it claims.
 
-A principal whose last binding is removed stays in the table as a *former* principal, so that it does
+A principal whose last binding is removed stays in the table as a former principal, so that it does
 not fall back to the default role, which is for unknown principals.
 """
 

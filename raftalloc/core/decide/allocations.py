@@ -1,8 +1,5 @@
 """Handle the `Allocate`, `Release`, `Cancel` and `RenewWait` commands.
 
-A request has `count` members, each of which becomes one allocation. The members of a *gang* start
-together; those of a *job array* start as they fit. A *draw* is a grant from a reservation.
-
 A request that names a reservation draws from it. Any other tries the reservations that are shared
 with its quota, then the fleet, and then those reservations again as a last resort.
 

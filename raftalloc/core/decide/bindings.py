@@ -5,11 +5,9 @@ node lacks capacity, allocations of the same workflow that do not run there yet 
 they move to another node, or to the placeholder `UNPLACED`. If that is not enough, a node that
 only this workflow uses is overcommitted. Other clients and reservations never lose capacity.
 
-A *preemptor* is a pending request for which victims have been notified. Its *claim* keeps the capacity
-that they free. With the rule `firm_claims` the claim is *firm*: independent of the queue order.
+With the rule `firm_claims`, a preemptor's claim is independent of the queue order.
 
-An allocation that is migrating has the ID of its `replacement`, which in turn `replaces` it. A *draw*
-is an allocation granted from a reservation. GPU amounts are in units of `DEVICE_UNITS` per device.
+GPU amounts are in units of `DEVICE_UNITS` per device.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
     """Record the load of the kinds that a node has.
 
     A *share* is a kind's measured use in thousandths of the node's capacity, so 750 is 75% and
-    `FULL_UTILIZATION` is 100%. The *excess* is the use above what is granted, in the kind's own units.
-    A report without shares or validity clears the previous one.
+    `FULL_UTILIZATION` is 100%. The excess load is in the kind's own units. A report without shares
+    or validity clears the previous one.
 
     A report frees no capacity, so pending requests are retried only if it ends throttling.
     """

@@ -1,12 +1,11 @@
 """Register and remove nodes and providers, and change their state.
 
-A node that stops reporting is *lost*. A ready node then changes to the state `LOST`. A cordoned or
+A node that stops reporting is lost. A ready node then changes to the state `LOST`. A cordoned or
 draining one keeps its state, and with the rule `lost_node_tracking` its loss is recorded in
-`fleet.lost_ms`. A *managed* node is one that the autoscaler ordered for an elastic pool. It is
-*retired* once its machine is to be deleted.
+`fleet.lost_ms`.
 
-A *provider* supplies cluster-wide kinds, such as database connections, and has a fleet row too.
-`check_supplier` moves the reservations that a changed node or provider can no longer serve.
+Providers have fleet rows too. `check_supplier` moves the reservations that a changed node or
+provider can no longer serve.
 """
 
 from __future__ import annotations

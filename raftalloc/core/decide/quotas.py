@@ -4,11 +4,10 @@ A batch validates the resulting tree before its first event: versions match, par
 are no cycles, size and depth are bounded, and deleted quotas are unused. Quotas are then set from
 the root down, so every intermediate tree is connected. Unchanged quotas emit no event.
 
-A quota's `allowance` is its spec: the settings beyond limits and weight, such as its *nominal* share,
-which others can borrow, and its *adjustments*, the rules that change its values automatically. An
-*implicit* quota is one that was created by its first use. `ROOT` and `DEFAULT` are built in.
+A quota's `allowance` is its spec: the settings beyond limits and weight, such as its nominal quota
+and its adjustments. `ROOT` and `DEFAULT` are built in.
 
-A quota's *version* is the log index of its last change, or 0 if none was recorded. A batch gives the
+A quota's version is the log index of its last change, or 0 if none was recorded. A batch gives the
 version that it expects, or `ANY_VERSION`. *Configured* values are those before any adjustment. A
 `QuotaNode` is the whole configuration of one quota.
 """

@@ -1,6 +1,6 @@
 """Enter and leave recovery mode, and reject the commands that it suspends.
 
-In recovery mode scheduling is *paused*: timers do not fire, and nothing is granted. Reads, releases
+In recovery mode scheduling is paused: timers do not fire, and nothing is granted. Reads, releases
 and lease renewals still work, so that an operator can inspect and repair the cluster.
 
 `state.recovery.paused_index` is the log index of the pause, or 0 while scheduling runs.

@@ -3,9 +3,8 @@
 Renewing a lease needs no check of capacity. An extension does: the extra time must fit the budgets,
 and must leave upcoming reservations their capacity and their quota.
 
-An allocation has two deadlines, each 0 if it has none. Its lease runs out at `expires_ms`, one TTL after
-the last renewal. Its duration is over at `ends_ms`, which the lease never outlasts. Its *parts* are
-(kind column, amount, supplier row) tuples.
+An allocation has two deadlines, each 0 if it has none. Its lease runs out at `expires_ms`, one TTL
+after the last renewal. Its duration is over at `ends_ms`, which the lease never outlasts.
 """
 
 from __future__ import annotations

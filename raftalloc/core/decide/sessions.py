@@ -1,6 +1,6 @@
 """Open and close idempotency sessions.
 
-A session stores the *outcomes* of a client's calls, so that a retried call is not applied twice.
+A session stores the outcomes of a client's calls, so that a retried call is not applied twice.
 
 Clients that crash or predate `CloseSession` leave their sessions behind until they expire. So that
 these cannot lock anyone out, opening a session in a full table evicts another (with the rule

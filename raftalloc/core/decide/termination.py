@@ -1,8 +1,4 @@
-"""End allocations without their owners: at an operator's request, or on a lost node.
-
-A migrating allocation has a *replacement*: a second allocation, on the node to which it is moving.
-A lookup of a row returns -1 if there is no such live allocation.
-"""
+"""End allocations without their owners: at an operator's request, or on a lost node."""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@ This is the columnar counterpart of `evolve.allocations`. `advance` follows each
 `finish_run` follows the last. Wherever order is visible in the state, as in the reuse of freed strings
 and rows, it follows command order.
 
-A run has one item per command, per grant, per release or per part. A part is one resource kind of a
-grant's demand. Strings in events are indices into the batch's `EventStrings`.
+A run has one item per command, per grant, per release or per part. Strings in events are indices
+into the batch's `EventStrings`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """GPU models as prices and quotas name them, such as `gpu:a100`.
 
 A name covers every card whose model has it as whole words: `a100` covers `NVIDIA A100-SXM4`, and
-`a10` does not. A *model kind* is such a name used as a kind. Only quotas have amounts of it.
+`a10` does not. A model kind is such a name used as a kind. Only quotas have amounts of it.
 """
 
 from __future__ import annotations

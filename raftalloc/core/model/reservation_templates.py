@@ -1,6 +1,6 @@
 """Commands and events of recurring and conditional reservations.
 
-Both are *templates*: they hold no capacity, and book ordinary reservations when an occurrence comes
+Both are templates: they hold no capacity, and book ordinary reservations when an occurrence comes
 into range or a trigger fires. Storage format: append fields with defaults; never rename or reorder
 them.
 """

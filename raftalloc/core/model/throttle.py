@@ -31,13 +31,13 @@ SPEND_MS: Final = 1_000
 HOLD_MS: Final = 10_000
 """How long a hold lasts without renewal."""
 POLL_MS: Final = 2_000
-"""The longest time between the draws of a waiter that polls."""
+"""The longest time between the token requests of a waiter that polls."""
 SLEEP_MS: Final = 3_600_000
-"""How long a sleeping waiter keeps its place without a draw. The leader drops absent ones sooner."""
+"""How long a sleeping waiter keeps its place without a token request. The leader drops absent ones sooner."""
 PROBE_MS: Final = 60_000
 """The time between probes of a billing block or a long pause."""
 FALLBACK_MS: Final = 300_000
-"""How long a client may use its fallback share after its last draw."""
+"""How long a client may use its fallback share after its last token request."""
 DAY_MS: Final = 86_400_000
 
 COST_MAX: Final = 10**12

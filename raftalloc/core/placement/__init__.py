@@ -1,8 +1,6 @@
 """Choose the node, GPU devices and providers for a request.
 
-A request consists of one or more *members*. A member takes all its node resources from one node,
-and each cluster-wide kind from one *provider*. Nodes and providers are both *suppliers*. In the
-fleet's arrays, each supplier has a *row* and each resource kind a *column*.
+A member takes all its node resources from one node, and each cluster-wide kind from one provider.
 
 Start with `pipeline`, which places one member:
 
@@ -39,11 +37,7 @@ Pools and external schedulers:
     packing        the size that an elastic pool needs
     external       allocations whose node another scheduler chooses
 
-A *planned start* is a future start for which a pending request has capacity kept. A *claim* is one that
-relies on the capacity of preemption victims. An end time of 0 means no end.
-
-The `state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding
-as released. `work.spend` and `work.counted` let a long computation pause, and affect no decision.
+An end time of 0 means no end.
 
 Placement never changes replicated state. The common path is a few NumPy passes over the fleet.
 """

@@ -1,8 +1,7 @@
 """Find the nodes and providers on which a release could help a reservation or a migration.
 
-A reservation is *at risk* while one of its resources has no supplier. A *wait* is a migration or
-reservation that competes for freed capacity. Both are retried when a suitable row frees something.
-The fast path (`core.fastpath`) cannot do that, so it leaves releases on `watched_rows` to the ordinary
+A reservation at risk and a capacity wait are both retried when a suitable row frees something. The
+fast path (`core.fastpath`) cannot do that, so it leaves releases on `watched_rows` to the ordinary
 handlers. The masks may therefore include too many rows, but never too few.
 
 That is why they compare with a row's total capacity and not with what is free: they must stay valid

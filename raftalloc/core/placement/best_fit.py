@@ -1,7 +1,7 @@
 """Prepare a demand for the compiled `best_fit` search, which the fast path's kernel uses too.
 
 That search, `state.fleet.node_search`, reads only arrays. So the requirements that do not depend on
-usage are compiled once into a *filter*, which all demands with the same `filter_key` share:
+usage are compiled once into a node filter, which all demands with the same `filter_key` share:
 
     tiers       each node's rank, from 0, or `CLOSED` if it is not eligible or is throttled
     exclusions  a bit mask per row: a node's GPUs of other models, or a provider's unusable kinds

@@ -15,12 +15,12 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
-"""Policies that depend on the most frequent live demands, the *typical workload* of `fragmentation`."""
+"""Policies that depend on the typical workload (see `fragmentation`)."""
 
 
 @dataclass(frozen=True)
 class Demand:
-    """The requirements of one member. A *part* is a `(kind column, amount)` pair.
+    """The requirements of one member. Each part is a `(kind column, amount)` pair.
 
     Attributes:
         resources: The requested amounts by kind name.

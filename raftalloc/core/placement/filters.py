@@ -1,10 +1,10 @@
 """Find the nodes on which a member fits now, and count the members that an empty fleet could hold.
 
-A filter is a name and a mask over fleet rows. A node is *eligible* if it passes the filters that do
+A filter is a name and a mask over fleet rows. A node is eligible if it passes the filters that do
 not depend on usage: state, pool, dedicated (the node's pool admits the member's quota), constraints
-and taints. It is *feasible* if it also passes those that do: capacity, devices, topology and
-throttling. Placement needs only the combined mask, and explanations use the names.
-Future reservations are checked separately, in `lookahead`.
+and taints. It is feasible if it also passes those that do: capacity, devices, topology and
+throttling. Placement needs only the combined mask, and explanations use the names. Future
+reservations are checked separately, in `lookahead`.
 """
 
 from __future__ import annotations

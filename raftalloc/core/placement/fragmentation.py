@@ -12,10 +12,7 @@ units, and the other half no GPU. The first half cannot use 300 units and the se
 Values are thousandths of a device times 2^20, since frequencies are 20-bit fractions. A node with
 64 devices stays below 2^36.
 
-Terms:
-
-- A *shape* is one demand of the typical workload, and its *size* is the units that it needs per device.
-- A device's *level* is its free units.
+A *shape* is one demand of the typical workload, and its *size* is the units that it needs per device.
 
 `FragmentationModel.measure` is the formula. The scorers call `fragmentation_delta`, which is a node's
 fragmentation after placing a member minus that before. The rest of the module avoids recomputing it:
@@ -53,7 +50,7 @@ _AMOUNT_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 _KIND_MULTIPLIER = np.uint64(0xC2B2AE3D27D4EB4F)
 """Large odd constants that mix a demand's amounts and kinds into its hash."""
 LEVEL_BITS = 10
-"""Bits that hold a device's *level*: its free units, which are at most 1000."""
+"""Bits that hold a device's level, which is at most 1000."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """Place a gang atomically: all members, or at least the minimum of an elastic gang.
 
-Layouts apply Ray's placement strategies to topology domains. A domain is the nodes that share an
-attribute value, or a single node if no key is given.
+Layouts apply Ray's placement strategies to topology domains. If no key is given, each node is a domain.
 
     any            wherever each member fits, regardless of domains
     pack           the tightest domain that fits all members, else the largest ones in turn

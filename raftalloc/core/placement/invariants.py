@@ -40,7 +40,7 @@ def _check_quota_peaks(state: State) -> Iterator[str]:
 
 
 def _check_spare_capacity(state: State) -> Iterator[str]:
-    """Check the table of *points*: a row's free capacity at the start of each of its reservations.
+    """Check the spare capacity table: each row's free capacity at the start of each of its reservations.
 
     All rows' points share flat arrays, in which an unused position has the time `FOREVER_MS`.
     """

@@ -1,7 +1,7 @@
 """Count the allocations with a label on each node, for the topology rules.
 
 Counts are cached per label and tenant, with each row's change counter. A lookup recounts only the
-nodes whose counter has moved, unless a scan of all allocations is cheaper. An *implied* label, such
+nodes whose counter has moved, unless a scan of all allocations is cheaper. An implied label, such
 as the agent, is a column of the allocation table. All others are in the label index.
 
 An empty `tenant` stands for all tenants.

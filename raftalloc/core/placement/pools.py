@@ -1,11 +1,10 @@
 """Find the providers that pools open to a demand, and the nodes that elastic pools could add for it.
 
-An elastic pool orders nodes up to its `max_nodes`. Its *template* describes such a node: capacity,
-devices and attributes. A request that fits no existing node can still wait if it fits a template,
-so this module counts members on future nodes as `filters` does on existing ones.
+An elastic pool orders nodes up to its `max_nodes`. Its node template gives their capacity, devices
+and attributes. A request that fits no existing node can still wait if it fits a template, so this
+module counts members on future nodes as `filters` does on existing ones.
 
-A node that a pool added is *ordered* or *managed*; any other is *fixed*. A *dedicated* pool is open only
-to the demands that list it in `admitted`, and all other pools are *shared*.
+A dedicated pool is open only to the demands that list it in `admitted`.
 """
 
 from __future__ import annotations

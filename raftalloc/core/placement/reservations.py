@@ -3,9 +3,6 @@
 `window_capacity` reduces the window to each row's minimum free capacity. Whatever fits in that
 minimum fits at every moment of the window, so `place_reservation` can use the ordinary filters and
 best fit, without looking ahead. `charged_at` and `agent_usage_of` give the matching quota usage.
-
-A reservation is *open* once its window has begun. A *draw* is an allocation granted from it, and a
-*booking* is its amount of one kind or device on one row.
 """
 
 from __future__ import annotations

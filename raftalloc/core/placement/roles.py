@@ -1,4 +1,4 @@
-"""Place a gang whose members differ. A *role* is a demand and the number of members that have it.
+"""Place a gang whose members differ.
 
 This is bin packing, so the search is a heuristic: a result always fits, but a gang that could fit
 may be missed. The role with the least spare capacity goes first. Each order is tried with the

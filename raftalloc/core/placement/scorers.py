@@ -13,8 +13,8 @@ Costs are exact int64 values, so all replicas agree.
 When a placement spec combines scorers, each is normalized to 0..2^20 over the feasible nodes and
 then weighted.
 
-*Measured* load is what a node reports, as opposed to the amounts granted on it. `fragmentation` and
-`stranding` define those two kinds of waste. A device's *level* is its free units.
+Measured load is what a node reports, as opposed to the amounts granted on it. `fragmentation` and
+`stranding` define those two kinds of waste.
 """
 
 from __future__ import annotations

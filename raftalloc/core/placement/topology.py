@@ -1,8 +1,8 @@
 """Topology spread, affinity and anti-affinity rules.
 
-The semantics follow Kubernetes' PodTopologySpread and InterPodAffinity. A domain is the nodes that
-share an attribute value. Counts include live allocations and tentatively placed members. A domain's
-skew is its count, including the new member, minus the lowest count of any eligible domain.
+The semantics follow Kubernetes' PodTopologySpread and InterPodAffinity. Counts include live
+allocations and tentatively placed members. A domain's skew is its count, including the new member,
+minus the lowest count of any eligible domain.
 
 A hard rule filters nodes. A soft rule only ranks them: `pipeline` prefers the fewest violations.
 

@@ -1,14 +1,7 @@
 """Select running allocations to preempt.
 
-A pending request that preempts is a *preemptor*. Its *victims* get a notice and a grace period, and
-it gets a *claim*: a planned start that keeps what they free from all other requests. A *candidate*
-is an allocation that could become a victim. A *grade* combines priority and subpriority in one
-number. To *spare* a victim cancels its preemption.
-
-A quota's *nominal* amount is its own share, which others may *borrow* while it is idle. *Reclaim* is
-the preemption of such borrowers. A *member* is one allocation of a request, and an *option* is its
-primary demand or an alternative. A *row* indexes the allocation, fleet or quota arrays, and `Column`
-is the type of any integer array.
+A preemptor's victims get a notice and a grace period, and it gets a claim, which keeps what they
+free from all other requests.
 
 Start with `search`, and follow one request down this list:
 
@@ -33,7 +26,4 @@ Other causes of preemption:
 
 `eligibility`, `holdings` and `notices` are shared helpers. `rules1` is the search that runs without
 the rule `firm_claims`.
-
-`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

@@ -1,12 +1,10 @@
 """Tell which allocations can be preempted at all, in which order, and which must end together.
 
-Two kinds of group end together. A gang cannot run below its minimum number of members. A migration
-has two *halves*, the original allocation and its replacement, which share one charge. In the
-allocation table, the original's `replacement` and the replacement's `replaces` name each other.
+Two kinds of group end together. A gang cannot run below its minimum number of members. The halves
+of a migration share one charge.
 
-An allocation's subpriority and gang are part of its *saved request*, whose string ID is in the `wish`
-column (0 for none). The `preempt_ms` column is a victim's deadline, and 0 before a notice. The *hourly
-cap* limits how many allocations each agent type may lose.
+An allocation's subpriority and gang are part of its saved request, whose string ID is in the `wish`
+column (0 for none). The `preempt_ms` column is a victim's deadline, and 0 before a notice.
 
 Rows index the allocation table, and a mask has one element per row unless stated otherwise.
 """
@@ -211,7 +209,7 @@ class Gangs:
     def _by_saved_request(self) -> dict[int, Gang]:
         """Index the gangs by the string ID of a saved request, which includes the gang's ID.
 
-        A gang whose members differ has a saved request for each *role*, or kind of member.
+        A gang whose members differ has a saved request for each role.
         """
         state = self._state
         among = is_running(state) if self._among is None else self._among

@@ -4,8 +4,8 @@ A violated limit becomes a `Deficit`, and each victim that counts towards it red
 amount. For example, a quota is limited to 10 CPUs and uses 9. A request for 4 has a deficit of 3.
 
 Borrowing is not linear: what a victim frees for others depends on each quota's lending limit. Those
-deficits are therefore recomputed from an *overlay*, a view of the quota tree without the victims.
-A budget has no deficit, because preemption does not refund what was spent.
+deficits are therefore recomputed from an overlay: a view of the quota tree without the victims. A
+budget has no deficit, because preemption does not refund what was spent.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Track a request's hard spread and affinity rules as victims are chosen.
 
-The rules count the *carriers* of a label, the allocations that have it, in each *domain*, such as a
-rack. So a victim changes where the request may go:
+The rules count the *carriers* of a label, the allocations that have it, in each domain. So a victim
+changes where the request may go:
 
 - Spread and anti-affinity rules *repel*. Preempting a carrier, an *obstacle*, can open its domain.
 - Affinity rules *attract*. Preempting a domain's last carrier closes it, and `selection` refuses

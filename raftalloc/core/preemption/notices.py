@@ -1,6 +1,6 @@
 """Build the events that announce, renew and cancel a preemption.
 
-A victim's *notice* (`Preempting`) names its deadline and its *preemptor*, a number that gives the cause:
+A victim's notice (`Preempting`) names its deadline and its preemptor, as a number that gives the cause:
 
     positive  the ID of a request, reservation, migration's claim or pool eviction
     0         a quota over its limits

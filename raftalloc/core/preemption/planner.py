@@ -17,14 +17,13 @@ A *target* is one option with the start and end of its run. A plan is complete: 
 have ended, its placements fit and the quota rules allow them. So nothing is preempted for a request
 that would still be blocked. Planning does not change the state.
 
-A *planned start* keeps capacity for another blocked request. Two relations decide whether a plan may
-delay it. A request is *ahead* of another if it comes first in the queue's order. It *outranks* another if
-it has the stronger right to capacity: a higher priority, or a nominal quota where the other would borrow.
-For example, a low-priority request L has waited so long that it is ahead of a high-priority request H.
-H outranks L, so it may delay L's start. With equal priorities and one quota, it could not.
+Two relations decide whether a plan may delay the planned start of another blocked request: being ahead
+of that request, and outranking it. For example, a low-priority request L has waited so long that it is
+ahead of a high-priority request H. H outranks L, so it may delay L's start. With equal priorities and
+one quota, it could not.
 
-A *claim* is the planned start of a preemptor, which keeps what its victims free. Other requests' claims
-are always respected: `Target.respects` is asked only about the remaining planned starts.
+Other requests' claims are always respected: `Target.respects` is asked only about the remaining
+planned starts.
 """
 
 from __future__ import annotations

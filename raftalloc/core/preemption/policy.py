@@ -1,12 +1,12 @@
 """Decide whom a request may preempt: lower priorities, and quotas that borrow what it lacks.
 
-Priority preemption needs a strictly lower *grade*: priority, then subpriority. If reclaim is enabled,
-it must also leave other quotas their nominal amounts, which they would otherwise take back.
+Priority preemption needs a strictly lower grade. If reclaim is enabled, it must also leave other
+quotas their nominal amounts, which they would otherwise take back.
 
-Reclaim compares two *sides*: the branches of the quota tree in which the request and the victim
-lie, just below where their paths diverge. The request counts as already charged.
+Reclaim compares the two sides of the quota tree in which the request and the victim lie. The
+request counts as already charged.
 
-- An *owner*, a side within its nominal quota, may preempt a borrower at any priority. Only as a last
+- An owner, a side within its nominal quota, may preempt a borrower at any priority. Only as a last
   resort may that leave the borrower below its own nominal quota.
 - If the reclaim setting is `fair`, a borrower may preempt equal or lower priorities if its share ends
   up no higher than the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
@@ -15,7 +15,7 @@ A side remains an owner if it also requests kinds of which it has no nominal quo
 beside its GPUs. The exception is a kind that the request lacks and another quota owns. Otherwise the
 owner of the CPUs and the owner of the GPUs, each needing both, would preempt each other forever.
 
-A side's *share* measures its borrowing relative to its weight (`fairshare.borrowers`).
+`fairshare.borrowers` computes a side's share: its borrowing relative to its weight.
 
 For example, two teams each have a nominal quota of 4 of the 8 CPUs, and one uses all 8. The other
 team's request for 4 CPUs is an owner's, and reclaims them at any priority. A request for 6 would

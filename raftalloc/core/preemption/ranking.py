@@ -1,9 +1,8 @@
 """Order all nodes by the estimated cost of making room on them, in a few array operations.
 
-There is a *tier* for each grade (priority and subpriority) among the candidates, lowest first. It
-lists the nodes on which a member would fit if every candidate up to that grade ended. Within a tier,
-nodes are ordered by the fewest victims that they could need, then by their youngest candidate, then
-by registration.
+There is a tier for each grade among the candidates, lowest first. It lists the nodes on which a
+member would fit if every candidate up to that grade ended. Within a tier, nodes are ordered by the
+fewest victims that they could need, then by their youngest candidate, then by registration.
 
 The estimates ignore the policy and are optimistic. So a listed node can still fail, but a node that
 would work is never missing from the last tier.

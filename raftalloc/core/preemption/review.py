@@ -1,6 +1,6 @@
 """Keep the victims of a claim necessary and sufficient during their grace period.
 
-A *claim* keeps what victims free for their preemptor, and starts when their grace period ends.
+A claim starts when the grace period of its victims ends.
 
 The fleet can change after victims are notified. So just before they end, their claim is planned
 again with only those victims. The unneeded ones are spared. If they no longer suffice, the claim is

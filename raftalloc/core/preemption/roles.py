@@ -1,9 +1,8 @@
 """Choose victims for a gang whose members differ: for one role after another, then for its quota.
 
-A *role* is a demand and its number of members, such as 1 driver or 8 workers. The ordinary search
-handles identical members, so it runs once per role, with that role *in focus*. A role is *served*
-once its members fit. Its capacity is then set aside while the next one searches, so two roles never
-count on the same capacity.
+The ordinary search handles identical members, so it runs once per role, with that role *in focus*.
+A role is *served* once its members fit. Its capacity is then set aside while the next one searches,
+so two roles never count on the same capacity.
 
 As in `placement.roles`, the order is a heuristic. The scarcest role goes first: the one of which an
 empty fleet holds the fewest members, relative to its size. If a role fails, all victims are spared
@@ -70,8 +69,7 @@ class RolesCapacity(CapacityTrial):
     def _adjust(self, role: Demand, placements: list[Placement], sign: int) -> None:
         """Take the capacity of placements (`sign` -1) or return it (+1).
 
-        A row's *timeline* is its free capacity at each future commitment. Releasing a victim
-        recomputes `free` from it, so it must change too.
+        Releasing a victim recomputes `free` from the row's timeline, so that must change too.
         """
         for placement in placements:
             for kind, amount in role.supplied_parts:

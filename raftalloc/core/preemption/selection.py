@@ -1,8 +1,6 @@
 """Choose victims until a request fits: on nodes, then on providers, then in quotas.
 
-A `Trial` holds the victims chosen so far, and shows the capacity and quota without them. A node's
-*slots* are the members that fit on it. A *grade* is a priority with its subpriority, and a *domain*
-is the nodes that share a topology attribute, such as a rack.
+A `Trial` holds the victims chosen so far, and shows the capacity and quota without them.
 
 Nodes come first, because their victims may free providers and quota too. Room is made for one
 member at a time:
@@ -21,8 +19,7 @@ A gang that must share a domain (strict pack) tries one domain after another. Th
             _free_node              step 2: `_add_obstacles`, `_add_until`, `_spare_unneeded`
       _free_providers, _free_quota  whatever is still short, through `_add_until`
 
-Every victim goes through `_try_add`, which applies `policy`, gang minimums and the *hourly cap* on
-the victims of each agent type.
+Every victim goes through `_try_add`, which applies `policy`, gang minimums and the hourly cap.
 
 For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations,
 and the other a single MEDIUM one. The two LOW ones are preempted, because the grade counts before
@@ -173,8 +170,8 @@ class Selection:
     def _free_best_node(self, ranking: NodeRanking, nodes: Mask, taken: Column) -> int:
         """Make room for one more member on one of `nodes`. Return that node, or -1.
 
-        `taken` is the number of members that already count on each node. A *tier* lists the nodes
-        that victims up to some grade could free, and the first tier with a workable node decides.
+        `taken` is the number of members that already count on each node. The first tier of the
+        ranking that has a workable node decides.
         """
         for tier in ranking.tiers:
             options: list[_NodeOption] = []

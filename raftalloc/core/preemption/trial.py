@@ -36,7 +36,7 @@ class Trial:
 
     Attributes:
         victims: The quota that each victim row is reclaimed from, or "" for priority preemption.
-        capacity: The members that fit on each node, its *slots*, and on providers.
+        capacity: The members that fit on each node and on providers.
         quota: The quota rules that still block the members.
         labels: The counts for their spread and affinity rules.
         counts: The number of victims by their agent type's string ID.
@@ -70,8 +70,8 @@ class Trial:
     def ending_with(self, row: int) -> list[int]:
         """Return an allocation, or its whole gang if that cannot lose another member.
 
-        A migration's original and replacement, its *halves*, end together, because either would
-        inherit the other's charge.
+        A migration's original and replacement end together, because either would inherit the
+        other's charge.
         """
         gang = self.gangs.of(row)
         if gang is None or self._survivors(gang) > gang.minimum:

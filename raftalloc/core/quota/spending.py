@@ -1,7 +1,7 @@
 """Work out how much allocations and API calls spend of each budget.
 
 A quota's budget on a resource kind takes its rate from the quota's usage. Cost budgets and workflow
-budgets are *tallied* instead: each allocation adds its own load, on the slow path.
+budgets are tallied instead: each allocation adds its own load, on the slow path.
 """
 
 from __future__ import annotations

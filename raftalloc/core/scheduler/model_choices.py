@@ -1,4 +1,4 @@
-"""Split a request for GPUs into *choices*, each of which accepts only models that quotas treat alike.
+"""Split a request for GPUs into choices, each of which accepts only models that quotas treat alike.
 
 Quota is checked before placement, but a request counts against the model that it gets. So each
 choice is checked and placed on its own, like an alternative. Kueue tries its flavors in the same way.

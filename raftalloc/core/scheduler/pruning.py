@@ -1,13 +1,12 @@
 """Rule out many queue buckets at once, so that an admission pass need not try each of them.
 
-Pruning never changes a decision. It removes only buckets that an attempt would find blocked.
-A *bucket* holds alike requests, and its *slot* is its index in the bucket arrays. A *family* is the
-buckets that differ only in the amounts that they request. A *group* is the part of a family that is
-tested at once: first all its candidates, then halves of those, and so on. To *block* a bucket records what
-it waits for: a status and a quota row, which is -1 unless a quota is the cause.
+Pruning never changes a decision. It removes only buckets that an attempt would find blocked. It tests a
+*group*, a part of a bucket family, at once: first all the family's candidates, then halves of those,
+and so on. Blocking a bucket records what it waits for: a status and a quota row, which is -1 unless a
+quota is the cause.
 
 For example, a family of 32 buckets asks for 1 to 32 cores, and their quota has 10 left. The first group
-is all 32. Its *probe*, a trial request for the group's smallest amount, fits with 1 core, so the group is
+is all 32. Its probe, a trial request for the group's smallest amount, fits with 1 core, so the group is
 halved. The upper half's probe for 17 cores fails, which blocks 16 buckets in one attempt.
 """
 

@@ -1,15 +1,16 @@
 """Keep a request waiting for burst time, whether or not the replica restarted.
 
-A quota may exceed its limit for a while, which uses up its *burst time*. This module runs only without
-the rule `full_burst_refill`. With that rule, exhausted burst time must refill completely anyway.
+A quota may exceed its limit for a while, which uses up its burst time. This module runs only
+without the rule `full_burst_refill`. With that rule, exhausted burst time must refill completely
+anyway.
 
 Burst time refills with the clock, but releases 0.1.0 and 0.2.0 retried a blocked request only after a
 release in its quota or a full refill. Only the cached blocker of its queue bucket recorded that wait,
 and snapshots omit it. This module derives the blocker from the stored state at the start of each log
 entry, so that every replica has it.
 
-A *bucket* holds alike pending requests. Its *blocker* is `(QUOTA, quota row)` to wait for that quota, or
-`(UNKNOWN, -1)` to be tried in the next admission pass.
+A bucket's blocker is `(QUOTA, quota row)` to wait for that quota, or `(UNKNOWN, -1)` to be tried in the
+next admission pass.
 
 For example, a quota exhausts its burst time and a request waits. A second later, a second of burst time
 may be enough to start it. A replica that kept running does not retry it, so a restored one must not.

@@ -2,10 +2,9 @@
 
 The rejection's field names the cause. `model.rejections` formats the message.
 
-A `Rejection` is (code, field, subject, numbers). The numbers are named values for the message, capped at
-`NUMBER_MAX` where they could overflow. A *member* is one allocation of a request, a *provider* supplies
-a kind cluster-wide, and a *template* describes a node that an elastic pool could add. Each function
-tests the possible causes in turn, and reports the first that applies.
+A `Rejection` is (code, field, subject, numbers). The numbers are named values for the message, capped
+at `NUMBER_MAX` where they could overflow. Each function tests the possible causes in turn, and reports
+the first that applies.
 """
 
 from __future__ import annotations
@@ -112,7 +111,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 
 
 def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> str:
-    """Return a pool that is dedicated to others (*closed*) and that the demand names or needs, if any."""
+    """Return a pool that is dedicated to others and that the demand names or needs, if any."""
     # `by_tenant` is empty unless some pool is dedicated.
     pools = state.pools.by_name.values() if state.pools.by_tenant else ()
     closed = [pool.name for pool in pools if pool.dedicated_to and pool.name not in demand.admitted]

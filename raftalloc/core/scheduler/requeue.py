@@ -74,7 +74,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= pending.PENDING_MAX:
         return None
-    # A migrating allocation has a replacement on another node. That is *uncharged* while this one still
+    # A migrating allocation has a replacement on another node. That is uncharged while this one still
     # bears the quota charge for both.
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0 and state.is_uncharged(replacement):

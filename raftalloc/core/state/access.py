@@ -1,9 +1,8 @@
 """Roles, bindings, bearer tokens, revoked certificates and per-principal limits.
 
-A *principal* is an authenticated caller, and a *binding* gives it a role. A principal that has never had
-a binding gets the default role.
+A principal that has never had a binding gets the default role.
 
-Bindings made with the rule `strict_delegation` are *strict*, and earlier ones are not. Under a strict
+Bindings made with the rule `strict_delegation` are strict, and earlier ones are not. Under a strict
 binding, two permissions reach less far:
 
 - `RESERVE` covers only a limited part of the time, unless the principal also has `NON_PREEMPTIBLE`.
@@ -95,8 +94,8 @@ class Access:
     def find_forgettable(self) -> str | None:
         """Return the oldest principal without bindings whose removal would grant it nothing.
 
-        To *forget* a principal is to delete its empty entry in `bindings`. It then gets the default role,
-        so the result is None unless that is `NO_ROLE`.
+        Forgetting a principal deletes its empty entry in `bindings`. It then gets the default role, so
+        the result is None unless that is `NO_ROLE`.
         """
         if self.default_role != NO_ROLE:
             return None

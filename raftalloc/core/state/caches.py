@@ -2,11 +2,6 @@
 
 A restored replica starts with empty caches and retries every pending request. It must decide like one
 that never stopped, so a stale entry or a missed wake-up makes replicas diverge.
-
-An *entry* is a log entry. An *admission pass* tries to start the pending requests that some change may
-have unblocked. A *plan* is a planned start, which keeps capacity for a pending request. A *bucket* holds
-alike pending requests, and records the *blocker* that they wait for. Dictionaries with None values serve
-as sets with a deterministic order.
 """
 
 from __future__ import annotations

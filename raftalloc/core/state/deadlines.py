@@ -4,8 +4,9 @@ The heap is derived and is rebuilt after a restore. An entry is discarded if its
 has changed, so the timers that fire, and their order, depend only on the state. Allocation
 deadlines are too numerous for the heap and come from a `DeadlineIndex`.
 
-A timer is never cancelled. For example, moving a drain's deadline from 50 to 80 pushes a second entry.
-When the entry for 50 reaches the top, the state says 80, so the entry is *stale* and is dropped.
+A timer is never cancelled. For example, moving a drain's deadline from 50 to 80 pushes a second
+entry. When the entry for 50 reaches the top, the state says 80, so the entry is stale and is
+dropped.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Store one session's outcomes compactly, in arrival order.
 
-A client numbers the commands of its *session* in sequence. Their outcomes are kept so that a retry
-gets the same answer. Commands can arrive out of order, so the rows are not sorted by sequence number.
+A client numbers the commands of its session in sequence. Their outcomes are kept so that a retry
+gets the same answer. Commands can arrive out of order, so the rows are not sorted by sequence
+number.
 
 A session can hold thousands of outcomes, and a cluster thousands of sessions. An outcome is therefore
 a row of seven int64 values (56 bytes) in one buffer per session, and becomes an object only when a

@@ -1,19 +1,17 @@
-"""Record the bills of draws and permits, and hold their estimates against budgets.
+"""Record the bills of token requests and permits, and hold their estimates against budgets.
 
-A call's *cost* counts against rate limits, and its *bill* against budgets. A holder's *meter* is
-its latest `CallsBilled` event. It has cumulative totals, so a repeated report counts only once, and
-a *budget hold*: the estimates of the calls that were granted but not yet billed. An *itemized*
-holder sends its own totals. For any other, the bill is estimated from the cost.
+A call's cost counts against rate limits, and its bill against budgets. A holder's meter has
+cumulative totals, so a repeated report counts only once, and a budget hold. An itemized holder
+sends its own totals. For any other, the bill is estimated from the cost.
 
-A draw is billed in three steps:
+A token request is billed in three steps:
 
 1. `read_meter` charges its usage, and releases the part of the budget hold that it does not keep.
 2. `FundedCalls` cuts the request down to what the budgets can pay for.
 3. `FundedCalls.hold` adds what the rate limits then granted to the budget hold.
 
 So spending plus budget holds covers the estimate of every admitted call. A permit uses
-`FundedCalls.admit` in step 3, and `settle_permit` when its call ends. The *payer* is the model, agent,
-quota and workflow that a call is billed to.
+`FundedCalls.admit` in step 3, and `settle_permit` when its call ends.
 
 Without the rule `billed_calls`, there are no meters, and budgets do not restrict calls.
 """
@@ -68,16 +66,16 @@ def is_budgeted(state: State, route: Route) -> bool:
 def read_meter(
     state: State, route: Route | Rejection, command: DrawRate, renewed: RateDrawn
 ) -> Iterator[CallsBilled]:
-    """Charge a draw's usage to the payer of its earlier grants, and keep only the hold that it renews.
+    """Charge a token request's usage to the payer of its earlier grants, and keep only the hold that it renews.
 
-    `renewed` is the draw's record before any new grant. `reported` and `estimated` below are the meter's
+    `renewed` is the token request's record before any new grant. `reported` and `estimated` below are the meter's
     new totals: the usage that the provider confirmed, and the usage that is only estimated.
     """
     meter = _find_meter(state, route, command, renewed)
     reading = command.billing
     if meter is None or command.sequence <= meter.sequence:  # Not billed, or billed already.
         return
-    # A rejected draw by an unknown holder leaves no record, so what it would keep is charged instead.
+    # A rejected token request by an unknown holder leaves no record, so what it would keep is charged instead.
     if isinstance(route, Rejection) and renewed.fresh:
         reported = reading.reported
         estimated = add_costs(reading.estimated, reading.keep)
@@ -125,7 +123,7 @@ def _find_meter(
 
 
 class FundedCalls:
-    """The calls that a draw or permit requests, as far as the budgets can pay for them.
+    """The calls that a token request or permit asks for, as far as the budgets can pay for them.
 
     Attributes:
         rejection: Set if the first call cannot be paid for.
@@ -178,7 +176,7 @@ class FundedCalls:
         self.want = add_costs(need, _scale(extra, funding.calls, self._extra_calls))
 
     def hold(self, command: DrawRate, record: RateDrawn) -> Iterator[CallsBilled]:
-        """Hold the estimates of the calls that a draw was granted."""
+        """Hold the estimates of the calls that a token request was granted."""
         if not record.granted:
             return
         meter = _find_meter(self._state, self._route, command, record)
@@ -196,7 +194,7 @@ class FundedCalls:
         payer = self._payer
         # Estimates that one payer was charged for must not be refunded to another.
         is_same_payer = _payer_of(meter) == _payer_of(payer)
-        # The meter passes to this draw's payer, and keeps its totals.
+        # The meter passes to this token request's payer, and keeps its totals.
         yield replace(
             payer,
             holder=record.holder,

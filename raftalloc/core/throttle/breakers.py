@@ -1,8 +1,8 @@
 """Open and close a caller's circuit breakers as it reports outcomes, under the rule `contained_errors`.
 
-A *circuit* is a set of calls that can be stopped together, and `member.own` is the caller's narrowest (see
-`circuits`). Its breaker opens after too many failures, and `tallies` chooses the circuit. After `open_ms`
-it is half-open, and admits a few trial calls as *probes*. A breaker in either state is *tripped*.
+`member.own` is the caller's narrowest circuit (see `circuits`). A breaker opens after too many
+failures, and `tallies` chooses the circuit. After `open_ms` it is half-open, and admits a few trial
+calls as probes.
 
 If all the failures came from one caller, that caller may be at fault rather than the provider. It is
 recorded in `Health.opened_by`, which events carry as `suspect`. Two outcomes then open its own breaker:

@@ -1,12 +1,12 @@
 """Compute a limit's token buckets at a given time.
 
-A bucket's *level* is its balance, which refills at its *rate* up to its *burst*. One token is
-`Bucket.scale` units of level, chosen so that the level gains exactly `rate` per millisecond.
+A bucket's level refills at its rate up to its burst. One token is `Bucket.scale` units of level,
+chosen so that the level gains exactly `rate` per millisecond.
 
-Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they depend on
-the configuration, the *set-aside* that is leased to clients for outages (`fallback`), an *AIMD cut* after
-429 responses (`health`) and the allocations. So each read builds the buckets afresh, and gives each its
-stored level plus the refill since then. There are three kinds:
+Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they
+depend on the configuration, the set-aside that is leased to clients for outages (`fallback`), an
+AIMD cut after 429 responses (`health`) and the allocations. So each read builds the buckets afresh,
+and gives each its stored level plus the refill since then. There are three kinds:
 
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
@@ -14,12 +14,11 @@ stored level plus the refill since then. There are three kinds:
 
 Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per
 minute has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as
-fast. A removed bucket is *retired*: it is kept until it is full, so that restoring it gains
-nothing.
+fast. A removed bucket is retired: it is kept until it is full, so that restoring it gains nothing.
 
-Granted tokens stay in the level as a *hold* until their use is charged. The exception is a hold's
-*prepaid* part, which the client asked to have charged on admission. A concurrency limit is a bucket of
-the dimension `SLOTS`, in which each running call is held.
+Granted tokens stay in the level as a hold until their use is charged. The exception is a hold's
+prepaid part, which the client asked to have charged on admission. A concurrency limit is a bucket
+of the dimension `SLOTS`, in which each running call is held.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
         limit = reconfigure(provider, Limit(scope, updated_ms=now_ms), provider.spec(scope))
     if _is_as_configured(provider, limit):
         buckets = [_carry_over(bucket, limit, now_ms) for bucket in limit.buckets]
-        # Every draw gets here, and the constructor is faster than `_replace`.
+        # Every token request gets here, and the constructor is faster than `_replace`.
         fields_after_buckets = limit[4:]
         return Limit(scope, limit.spec, now_ms, tuple(buckets), *fields_after_buckets)
     if limit.leased_spec.rates and limit.leased_spec != limit.spec:
@@ -238,7 +237,7 @@ def max_cost(limit: Limit) -> dict[str, int]:
 def refill_ms(limits: Iterable[Limit]) -> int:
     """Return the shortest time in which a bucket refills its burst, up to a minute.
 
-    Clients pace their draws by it, since a full bucket loses its refill until use is reported.
+    Clients pace their token requests by it, since a full bucket loses its refill until use is reported.
     """
     shortest_ms = MINUTE_MS
     for limit in limits:

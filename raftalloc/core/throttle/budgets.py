@@ -1,15 +1,15 @@
-"""Decide how much of a draw or permit the caller's budgets can pay for.
+"""Decide how much of a token request or permit the caller's budgets can pay for.
 
-A *budget hold* is the estimated bill of calls that were granted but not yet billed. A `meter` is the
-billing record of a limiter or permit. Its type is the event `CallsBilled`, but here it only identifies the
-payer: the provider (`name`), model, principal, agent type and workflow. `weights` convert a bill's tokens
-and requests to a budget's unit. A *tariff* is the weights for the budgets of one quota or workflow.
+A `meter` parameter here only identifies the payer: the provider (`name`), model, principal, agent
+type and workflow. `weights` convert a bill's tokens and requests to a budget's unit. A *tariff* is
+the weights for the budgets of one quota or workflow.
 
-All budgets count in *unit-ms*, as those for CPU time do, even if they limit tokens or money. One token is
-one unit-second, or 1,000 unit-ms. `balance`, `needed`, `unheld` and `allowance` are in unit-ms. A
-rejection's numbers, such as `asked_time`, are in unit-seconds, which for a token budget means tokens.
+All budgets count in unit-ms, as those for CPU time do, even if they limit tokens or money. One
+token is one unit-second, or 1,000 unit-ms. `balance`, `needed`, `unheld` and `allowance` are in
+unit-ms. A rejection's numbers, such as `asked_time`, are in unit-seconds, which for a token budget
+means tokens.
 
-Every *hard* budget that the calls spend is checked; those of soft quotas never reject. The strictest
+Every hard budget that the calls spend is checked; those of soft quotas never reject. The strictest
 decides:
 
 - If the first call's estimate exceeds the balance, it is rejected.
@@ -22,7 +22,8 @@ held, so few such calls run at once near the end of a budget.
 
 For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100.
 The first leaves 700. A quarter of that is 175, which pays for one more call. Those 175 tokens are
-also the *margin*: how far calls may exceed their estimates before the limiter must draw again.
+also the *margin*: how far calls may exceed their estimates before the limiter must request tokens
+again.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Weights
 
 AHEAD_SHARE: Final = 4
-"""Beyond its first call, a draw takes at most one part in this many of a budget's free balance."""
+"""Beyond its first call, a token request takes at most one part in this many of a budget's free balance."""
 HELD_POLL_MS: Final = 250
 """When a call that waits for other calls' budget holds should try again."""
 _NANOS_PER_MARGIN_TOKEN: Final = 1_000
@@ -67,7 +68,7 @@ class Funding(NamedTuple):
 
     Attributes:
         calls: The calls that they can pay for beyond the first.
-        margin: The tokens by which calls may exceed their estimates before the next draw.
+        margin: The tokens by which calls may exceed their estimates before the next token request.
         blocked: Set if the first call must wait for other calls' budget holds.
     """
 
@@ -109,7 +110,7 @@ def fund(
 ) -> Funding | Rejection:
     """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`.
 
-    `need` is empty for a limiter that draws in advance. That is never rejected, but may get no calls.
+    `need` is empty for a limiter that requests tokens in advance. That is never rejected, but may get no calls.
     """
     if rejection := _check_zero_limit(state, meter):
         return rejection if need else Funding(calls=0)

@@ -8,8 +8,7 @@ A call must pass every limit on its route. From narrowest to widest, those that 
 4. the rate that allocations leave unreserved, if it has no allocation
 5. the provider's limit
 
-A *scope* is the key of one of these within its provider, such as `agent:worker_1` or `quota:risk`. Agent
-IDs are private to a tenant, so each tenant gets its own *copy* of an agent's limit.
+Agent IDs are private to a tenant, so each tenant gets its own copy of an agent's limit.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def provider_name(state: State, caller: Caller, holder: str = "") -> str:
 
     A caller under an allocation may give no name, or only a resource kind such as `api_quota`. The
     provider is then the single one on which the allocation has such a rate. Failing that, it is the
-    one on which `holder` last drew.
+    one on which `holder` last requested tokens.
     """
     if not caller.allocation_id or caller.name not in ("", *PLAIN_KINDS):
         return caller.name
@@ -120,7 +119,7 @@ def _has_only_budget(state: State, provider: Provider, caller: Caller, principal
 
 
 def recorded_route(provider: Provider, record: RateDrawn) -> Route:
-    """Return a holder's route as of its last draw."""
+    """Return a holder's route as of its last token request."""
     return Route(
         provider,
         record.scopes,
@@ -133,7 +132,7 @@ def recorded_route(provider: Provider, record: RateDrawn) -> Route:
 
 
 def current_route(state: State, record: RateDrawn) -> Route | Rejection:
-    """Return the route that a holder would get if it drew again."""
+    """Return the route that a holder would get if it requested tokens again."""
     allocation_id = 0
     if record.rank == ALLOCATION_RANK:  # Its narrowest scope is then the allocation's.
         allocation_id = int(record.scopes[0].removeprefix(throttle.ALLOCATION_PREFIX))

@@ -1,23 +1,21 @@
 """Find the circuits that a caller belongs to, and so those that its feedback can stop.
 
-A *circuit* is a set of calls that can be stopped together: a quota, an agent and a model, where an
-empty field matches all. A caller is in several at once. For example, agent `a` of the quota `risk`
-calls the model `large`. It is stopped by (risk, a, large), by (risk, any agent, any model), by the
-same for each quota above `risk`, by (any quota, any agent, large) and by the whole provider, among
-others.
+A circuit selects calls by quota, agent and model, where an empty field matches all. A caller is in
+several at once. For example, agent `a` of the quota `risk` calls the model `large`. It is stopped
+by (risk, a, large), by (risk, any agent, any model), by the same for each quota above `risk`, by
+(any quota, any agent, large) and by the whole provider, among others.
 
-A caller's *account* is the set of calls that share its credentials with the provider. A limit with
-`own_account` stands for a separate account, and circuits wider than that account do not stop its
-callers. Without one, the widest configured limit is the best evidence of who shares the account:
+A limit with `own_account` stands for a separate provider account, and circuits wider than that
+account do not stop its callers. Without one, the widest configured limit is the best evidence of
+who shares the account:
 
     The caller's scopes, narrowest first        Its account
     agent:a, quota:risk, the provider           the whole provider
     the same, with `own_account` on quota:risk  (risk, any agent, any model)
     agent:a only                                (risk, a, any model)
 
-A *stop* is a billing block, a pause or a tripped breaker, and a circuit's `Health` records them. Blocks
-and pauses apply from all of a caller's circuits, but breakers only from those on `Membership.path` and
-from the whole provider. A *probe* is a trial call that is let through a stop.
+A circuit's `Health` records its stops. Blocks and pauses apply from all of a caller's circuits, but
+breakers only from those on `Membership.path` and from the whole provider.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ class Membership:
     def of(cls, state: State, route: Route, record: RateDrawn) -> Membership:
         """Identify a caller without an agent ID by its limiter, or else by its principal.
 
-        A limiter is a long-lived holder that numbers its draws. A permit has sequence 0, and its ID
+        A limiter is a long-lived holder that numbers its token requests. A permit has sequence 0, and its ID
         lasts for only one call, so it cannot identify a caller.
         """
         is_limiter = record.sequence != 0

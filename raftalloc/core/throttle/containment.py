@@ -1,18 +1,16 @@
 """Apply a caller's feedback to the circuits at fault, under the rule `contained_errors`.
 
-A *circuit* is a set of calls, selected by quota, agent and model (see `circuits`). A caller's *account*
-is the circuit of all calls on its account with the provider, often the whole provider. Its *team* is
-its quota, or `DEFAULT` if no operator has configured that. Its narrowest circuit, `member.own`, has its
-quota, agent and model.
+A caller's provider account is also a circuit, often the whole provider. The caller's narrowest
+circuit, `member.own`, has its quota, agent and model.
 
-Feedback can *stop* a circuit in three ways:
+Feedback can stop a circuit in three ways:
 
     block    after a billing error, until a probe succeeds or an operator resumes it
     pause    after a 429 or Retry-After, for the time given
     breaker  after too many failures; see `breakers`
 
 A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to
-time, as a *probe*. For a block or pause, `Feedback.scope` selects the circuit:
+time, as a probe. For a block or pause, `Feedback.scope` selects the circuit:
 
     scope         pause                              block
     STOPS_LIMIT   the account (the default)          the nearest quota with a limit, else the account

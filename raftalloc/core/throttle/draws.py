@@ -1,8 +1,8 @@
-"""Decide draws by limiters, and the one-call permits that are built on the same token holds.
+"""Decide token requests by limiters, and the one-call permits that are built on the same token holds.
 
-A token bucket's *level* is its balance, and a grant does not lower it. The grant adds to the holder's
-*token hold*, and only the part of the level that no one holds can be drawn. The client spends its hold
-locally. Each draw then has three steps:
+A grant does not lower a token bucket's level. It adds to the holder's token hold, and only the part
+of the level that no one holds can be granted. The client spends its hold locally. Each token
+request then has three steps:
 
 1. Settle: charge the use that the client reports, which lowers the level.
 2. Renew: keep the part of the hold that the client still needs, and release the rest.
@@ -12,14 +12,11 @@ locally. Each draw then has three steps:
 So every admitted call is either charged or covered by a hold, and a hold that expires is charged in
 full.
 
-For example, a bucket has 10 tokens, and a holder draws 6. The level stays at 10, of which 4 can be
-drawn. Its next draw reports 4 as used and keeps nothing. The level is then 6, and all 6 can be
-drawn.
+For example, a bucket has 10 tokens, and a holder is granted 6. The level stays at 10, of which 4
+can be granted. Its next token request reports 4 as used and keeps nothing. The level is then 6, and
+all 6 can be granted.
 
-A holder's state is its latest `RateDrawn` event, called its *record*. A holder that gets nothing and
-waits either *polls*, by drawing again soon, or *sleeps* until the leader wakes it. Its `tag` is its
-position in `fair_queue`, and its `claim` is the tokens that those behind it must leave. A *probe* is a
-trial call to a provider that has been stopped after errors.
+A holder that gets nothing and waits either polls or sleeps, and keeps its place in `fair_queue`.
 
 A permit is a holder with sequence number 0. `acquire` admits its call, and `settle` reports the cost.
 """
@@ -79,7 +76,7 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
         yield from billing.read_meter(state, route, command, renewed)
         return route
 
-    # Settle and renew, even if the draw is then rejected.
+    # Settle and renew, even if the token request is then rejected.
     if name in state.throttle.providers:  # Otherwise `provider` is a blank that is not stored.
         yield from reports.report_draw(state, provider, route, command, principal)
     renewed = _renew(state, provider, command, principal, now_ms)
@@ -106,7 +103,7 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
     yield record
     yield from funded.hold(command, record)
     yield from _count_sleep(previous, now_ms)
-    if command.need and record.reason:  # A draw in advance, without `need`, delays no call.
+    if command.need and record.reason:  # A request in advance, without `need`, delays no call.
         yield _throttled_event(record, _expected_wait_ms(record, command))
     return Outcome(DONE)
 
@@ -114,7 +111,7 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
 def _answer_retry(
     state: State, route: Route | Rejection, previous: RateDrawn, command: DrawRate, now_ms: int
 ) -> Outcome | Rejection:
-    """Answer a repeated draw without an event.
+    """Answer a repeated token request without an event.
 
     `previous` holds the original grant, but rejections are not stored, so their checks are made again.
     """
@@ -130,7 +127,7 @@ def _answer_retry(
 def _with_lifetimes(
     record: RateDrawn, member: Membership, limits: Sequence[Limit], command: DrawRate, now_ms: int
 ) -> RateDrawn:
-    """Return a draw's record with the end of any fallback lease, and a later expiry for an idle sleeper."""
+    """Return the record with the end of any fallback lease, and a later expiry for an idle sleeper."""
     if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
         # The lease outlasts the `FALLBACK_MS` for which the client may use it.
         record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
@@ -244,9 +241,9 @@ def _expected_wait_ms(record: RateDrawn, command: DrawRate | AcquirePermit) -> i
     if not command.wait or record.reason == throttle.BILLING or would_time_out:
         return 0
     if record.sleeps_for:
-        # 0 would mean that it does not wait. `_count_sleep` adds the rest when it draws again.
+        # 0 would mean that it does not wait. `_count_sleep` adds the rest when it requests tokens again.
         return 1
-    # A holder that polls draws again within `POLL_MS`.
+    # A polling holder requests tokens again within `POLL_MS`.
     return min(record.retry_after_ms or throttle.POLL_MS, throttle.POLL_MS)
 
 
@@ -346,7 +343,7 @@ def _check_holder(
 def _renew(
     state: State, provider: Provider, command: DrawRate, principal: str, now_ms: int
 ) -> RateDrawn:
-    """Build the record of a draw that settles and renews, but grants nothing."""
+    """Build the record of a token request that settles and renews, but grants nothing."""
     previous = provider.holders.get(command.holder)
     # The client reports its cumulative use, and is charged for the increase over `baseline`.
     # An unknown holder's earlier use was charged when its hold expired.
@@ -409,7 +406,7 @@ def _extend(
     route = member.route
     now_ms = limits[0].updated_ms  # The limits have just been refilled.
     would_probe = bool(member.awaiting_probe(now_ms))
-    # A probe must be a real call, not a draw in advance, and a holder runs only one at a time.
+    # A probe must be a real call, not a token request in advance, and a holder runs only one at a time.
     may_probe = bool(need) and not record.probe
     blocked = health.check(member, record.holder, now_ms, may_probe=may_probe)
     blocked = blocked or funded.blocked

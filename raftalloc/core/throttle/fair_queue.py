@@ -1,22 +1,22 @@
 """Divide scarce tokens by priority, and max-min fairly within a priority.
 
-This adapts start-time fair queuing to callers that draw. The queue is ordered by *rank* (priority)
-and then by *tag*: a virtual time that advances with the tokens that a holder receives. The
-provider's *clock* is the tag that a newcomer gets.
+This adapts start-time fair queuing to callers that request tokens. The queue is ordered by rank
+(priority) and then by tag: a virtual time that advances with the tokens that a holder receives. The
+provider's clock is the tag that a newcomer gets.
 
-A waiter leaves a *claim* on some tokens, and a caller gets only those that are neither held nor
-claimed by anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the
-refill accumulates for it however large its call is. A waiter either *polls*, by drawing again, or
-*sleeps* until the leader wakes it.
+A waiter earmarks some tokens, and a caller gets only those that are neither held nor earmarked by
+anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the refill
+accumulates for it however large its call is.
 
-A draw names two amounts: `need`, without which its next call cannot go, and `want`, the most that it
-can use. The *service* of a grant, by which the tag advances, is the time that it takes to refill.
+A token request names two amounts: `need`, without which its next call cannot go, and `want`, the
+most that it can use. The *service* of a grant, by which the tag advances, is the time that it takes
+to refill.
 
 For example, a bucket that gains 10 tokens a second is empty, and a caller waits for 8. Half a
 second later it has 5, but a newcomer of the same rank gets none of them. At 0.8 s the waiter gets
 its 8.
 
-A caller's limits are listed narrowest first, and a claim's *depth* is the number of them that it
+A caller's limits are listed narrowest first, and an earmark's depth is the number of them that it
 covers: those up to the first one that is short. A caller that waits for its own limit therefore
 holds up no one outside that limit.
 """
@@ -35,13 +35,13 @@ from raftalloc.core.state.throttle.sleepers import awaited_scope
 from raftalloc.core.throttle.callers import Route
 
 CLAIMS_MAX: Final = 256
-"""Places for polling waiters per provider and rank, since a draw visits each. Sleepers need none."""
+"""Places for polling waiters per provider and rank, since a token request visits each. Sleepers need none."""
 SLEEP_MS_MIN: Final = 250
 """A shorter wait is timed by the client, which costs less than a wake-up."""
 ROUND_MS: Final = 500
-"""The span of refill that busy holders divide among their claims."""
+"""The span of refill that busy holders divide among their earmarks."""
 GRACE_MS: Final = 1_000
-"""How late a waiter may poll before its claim lapses."""
+"""How late a waiter may poll before its earmark lapses."""
 _TAG_MAX: Final = 1 << 62
 """Keeps tags, which are in microseconds of service, within 64 bits."""
 
@@ -78,7 +78,7 @@ class _Supply(NamedTuple):
     Attributes:
         depth: The position of its limit among the caller's, from 1.
         held: The tokens that were granted to any holder, but not yet charged.
-        taken: The `held` tokens, plus those claimed by holders ahead of the caller.
+        taken: The `held` tokens, plus those earmarked by holders ahead of the caller.
     """
 
     depth: int
@@ -125,7 +125,7 @@ class FairQueue:
         # Waiters that poll are scanned here. Those that sleep are looked up in their own index.
         others = [other for other in route.provider.claimants.values() if other.holder != holder]
         self._has_polling_place = sum(other.rank == route.rank for other in others) < CLAIMS_MAX
-        # A rival's claim has not lapsed, and the widest limit that it covers is one of this holder's.
+        # A rival's earmark has not lapsed, and the widest limit that it covers is one of this holder's.
         self._rivals = [
             other
             for other in others
@@ -134,13 +134,13 @@ class FairQueue:
         self._sharers = 1 + len(self._rivals) + self._sleepers.count_rivals(route.scopes, holder)
         previous = route.provider.holders.get(holder)
         self._tag = tag if previous else self._first_tag(in_tenant)
-        # Holders with a claim break ties by their IDs. One without a claim loses all ties.
+        # Holders with an earmark break ties by their IDs. One without an earmark loses all ties.
         tie_breaker = holder if previous and previous.claim else None
         self._supplies = self._find_supplies(tie_breaker)
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
-        """Grant between `need` and `want`, or explain why not and, with `wait`, leave a claim."""
-        # A holder that draws in advance of its calls has no `need`. It asks for one of each dimension.
+        """Grant between `need` and `want`, or explain why not and, with `wait`, leave an earmark."""
+        # A holder that requests tokens in advance of its calls has no `need`. It asks for one of each dimension.
         least = need or tuple((dimension, 1) for dimension, _ in want)
         amounts = dict(least)
         shortages: list[tuple[_Supply, int]] = []
@@ -161,7 +161,7 @@ class FairQueue:
         if may_sleep and need and self._should_sleep(throttled):
             claim = Claim(self._share(need, want), depth, self._now_ms + throttle.SLEEP_MS)
             return Turn(self._tag, claim=claim, throttled=throttled, sleeps=True)
-        # The claim must last until the holder's next poll.
+        # The earmark must last until the holder's next poll.
         lasts_ms = min(throttled.retry_after_ms, throttle.POLL_MS) + GRACE_MS
         claim = self._claim(least, want, depth, lasts_ms)
         return Turn(self._tag, claim=claim, throttled=throttled)
@@ -189,27 +189,27 @@ class FairQueue:
         is_contended = sharers > 1 or (wait and granted != want)
         if want == need or not is_contended:
             return Turn(tag, granted, clock)
-        # A busy holder will be back. Without a claim, faster pollers would take its share.
+        # A busy holder will be back. Without an earmark, faster pollers would take its share.
         wanted = dict(want)
         short_depths = (
             supply.depth
             for supply in self._supplies
             if supply.available < wanted.get(supply.dimension, 0)
         )
-        # Claim up to the first limit that has less than `want` available, or else on all of them.
+        # Earmark up to the first limit that has less than `want` available, or else on all of them.
         depth = next(short_depths, len(self._limits))
         claim = self._claim(need=(), want=want, depth=depth, lasts_ms=ROUND_MS)
         return Turn(tag, granted, clock, claim)
 
     def _claim(self, need: Vector, want: Vector, depth: int, lasts_ms: int) -> Claim:
-        """Return a polling holder's claim, which is empty if the queue has no place for it."""
+        """Return a polling holder's earmark, which is empty if the queue has no place for it."""
         cost = self._share(need, want)
         if not (cost and self._has_polling_place):
             return Claim()
         return Claim(cost, depth, self._now_ms + lasts_ms)
 
     def _share(self, need: Vector, want: Vector) -> Vector:
-        """Return the size of a claim: an equal part of `ROUND_MS` of refill, between `need` and `want`."""
+        """Return the size of an earmark: an equal part of `ROUND_MS` of refill, between `need` and `want`."""
         caps = []
         for supply in self._supplies:
             bucket = supply.bucket
@@ -244,7 +244,7 @@ class FairQueue:
         return None
 
     def _find_supplies(self, tie_breaker: str | None) -> list[_Supply]:
-        """List the buckets of all limits, narrowest first, with what is held or claimed of each.
+        """List the buckets of all limits, narrowest first, with what is held or earmarked of each.
 
         `tie_breaker` is the holder's ID, or None if it goes behind all others of its rank and tag.
         """
@@ -285,7 +285,7 @@ class FairQueue:
         if amount > bucket.burst:  # Allocations or fallback leases have shrunk the burst.
             return Throttled(throttle.RESERVED, throttle.POLL_MS, scope, bucket.dimension)
         if bucket.tokens - supply.held >= amount:
-            reason = throttle.QUEUED  # The tokens exist, but others have claimed them.
+            reason = throttle.QUEUED  # The tokens exist, but others have earmarked them.
         elif scope == throttle.UNRESERVED_SCOPE:
             reason = throttle.RESERVED  # What allocations leave over is used up.
         else:
@@ -295,7 +295,7 @@ class FairQueue:
 
 
 def refund_tag(limits: Sequence[Limit], previous: RateDrawn, renewed: RateDrawn) -> int:
-    """Return a holder's tag, less the service that it drew but released unused."""
+    """Return a holder's tag, less the service that it received but released unused."""
     no_longer_held = _service_time(limits, subtract_costs(previous.held, renewed.held))
     used = _service_time(limits, renewed.charged)
     unused = max(0, no_longer_held - used)

@@ -73,7 +73,7 @@ def set_aside(spec: LimitSpec, rate: Rate) -> SetAside:
 
 
 def lessee(record: RateDrawn) -> str:
-    """Return the key of the lease for a holder's draw.
+    """Return the key of the lease for a holder's token request.
 
     It includes the principal because a lease outlives its holder, whose ID another client could reuse.
     """

@@ -2,7 +2,7 @@
 
 Two resource kinds grant a rate: `api_quota` is per minute, and `query_capacity` is per second. The
 rate applies to the limit named by the kind's subtype (`api_quota.llm` applies to `llm`), or else to
-the limit named after the allocation's *supplier*: the provider in the fleet that the amount came from.
+the limit named after the allocation's supplier.
 
 Rates are read from the allocation table and the usage totals on demand. Granting, resizing and
 ending an allocation therefore need no hook, on either the slow path or the fast path.
@@ -28,7 +28,7 @@ PLAIN_KINDS: Final = (_CALLS, _QUERIES)
 
 
 class Grant(NamedTuple):
-    """An allocation's rate of one kind, and the name of the limit that it draws from."""
+    """An allocation's rate of one kind, and the name of the limit that it applies to."""
 
     kind: str
     name: str

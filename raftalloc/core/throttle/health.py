@@ -1,16 +1,15 @@
 """React to a provider's responses: circuit breaker, pause, billing block and AIMD.
 
-A *circuit* is a set of calls that are stopped together: by a *pause* after a 429, by a *block* after a
-billing error, or by its breaker. `check` tells whether a call may go. `containment` decides which circuit
-an error stops. Without the rule `contained_errors`, `report` and `report_probe` take its place.
+A circuit is stopped by a pause after a 429, by a block after a billing error, or by its breaker.
+`check` tells whether a call may go. `containment` decides which circuit an error stops. Without the
+rule `contained_errors`, `report` and `report_probe` take its place.
 
 A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
-*probes*. It closes once enough of them have succeeded, and opens again if one fails.
+probes. It closes once enough of them have succeeded, and opens again if one fails.
 
-AIMD (additive increase, multiplicative decrease) adapts the provider's rate to 429s. All the 429s
-of one *episode* cause a single cut, and the rate never falls below `min_percent`. For example, with
-the defaults a 429 halves the rate. Once its pause is over, the rate regains 10 percentage points
-every 5 seconds.
+AIMD adapts the provider's rate to 429s. All the 429s of one *episode* cause a single cut, and the
+rate never falls below `min_percent`. For example, with the defaults a 429 halves the rate. Once its
+pause is over, the rate regains 10 percentage points every 5 seconds.
 """
 
 from __future__ import annotations

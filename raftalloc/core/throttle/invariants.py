@@ -55,7 +55,7 @@ def _check_holds(provider: Provider) -> Iterator[str]:
         yield f"the holds sum to {recomputed}, but the limits record {totals}"
     if provider.sleepers != sleepers:
         yield "the index of sleepers is out of date"
-    # A claim is the tokens that a waiter keeps from those behind it. `claimants` has only pollers.
+    # `claimants` has only pollers.
     polling = (
         record for record in provider.holders.values() if record.claim and not record.sleeps_for
     )

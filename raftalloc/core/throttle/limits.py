@@ -53,10 +53,7 @@ def delete_limit(state: State, command: DeleteRateLimit) -> Decision:
 
 
 def resume_provider(state: State, command: ResumeProvider) -> Decision:
-    """Lift the stops that errors caused, from all circuits or from those within `command.quotas`.
-
-    A circuit is a set of calls that are stopped together; see `circuits`.
-    """
+    """Lift the stops that errors caused, from all circuits or from those within `command.quotas`."""
     if command.name not in state.throttle.providers:
         return unknown_limit(command.name)
     provider = state.throttle.providers[command.name]

@@ -1,7 +1,4 @@
-"""Accept the feedback in draws and settlements, from the callers that a limit covers.
-
-*Feedback* is what a client saw of the provider: successes, failures, 429s and billing errors. A *circuit*
-is a set of calls that errors can stop together, and a *probe* is a trial call through such a stop.
+"""Accept the feedback in token requests and settlements, from the callers that a limit covers.
 
 With the rule `contained_errors`, the caller's `Route` (the limits that apply to it) gives its
 `Membership` (the circuits that it belongs to). These go to `containment` in a `Report`, with:
@@ -42,9 +39,9 @@ from raftalloc.core.throttle.containment import apply_report
 def report_draw(
     state: State, provider: Provider, route: Route | Rejection, command: DrawRate, principal: str
 ) -> Iterator[ThrottleEvent]:
-    """Apply the feedback and the probe result in a limiter's draw.
+    """Apply the feedback and the probe result in a limiter's token request.
 
-    `route` is a rejection if the caller may not draw, for example because its allocation has ended.
+    `route` is a rejection if the caller may not request tokens, for example because its allocation has ended.
     """
     now_ms = state.now_ms
     holder = command.holder
@@ -55,7 +52,7 @@ def report_draw(
     previous = provider.holders.get(holder)
     if isinstance(route, Rejection):
         # The last call of an allocation can end after the allocation does, so its feedback still
-        # counts. Only a holder that last drew under an allocation has `ALLOCATION_RANK`.
+        # counts. Only a holder that last requested tokens under an allocation has `ALLOCATION_RANK`.
         if previous is None or previous.rank != ALLOCATION_RANK:
             return
         route = recorded_route(provider, previous)
@@ -104,7 +101,7 @@ def report_settlement(
         _probed_by(membership, command.permit_id) if permit else membership.awaiting_probe(now_ms)
     )
     if probed_circuits:
-        # Unlike a draw, a settlement has no field for its probe: `probe_result` came from these
+        # Unlike a token request, a settlement has no field for its probe: `probe_result` came from these
         # counts. `breakers` adds it to them, which would count the one call twice.
         feedback = replace(feedback, successes=0, failures=0)
     else:

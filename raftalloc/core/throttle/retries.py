@@ -4,10 +4,10 @@ The leader rehearses the decision without applying its events. If it would only 
 again for the same wait, or refuse a permit that cannot be granted in time, the answer is returned
 directly. A grant, a charge or a renewal always goes to the log: these functions then return None.
 
-A holder's *record* is its latest `RateDrawn` event. A throttled holder waits in one of two ways:
+A throttled holder waits in one of two ways:
 
     it sleeps   until the leader wakes it. The record's `sleeps_for` is the cost that it waits for.
-    it polls    by drawing again soon. Its claim lapses unless each draw is logged.
+    it polls    by requesting tokens again soon. Its earmark lapses unless each token request is logged.
 
 Only clients that can sleep get a direct answer. Even they may poll if the wait is short.
 """
@@ -27,30 +27,30 @@ from raftalloc.core.throttle.callers import provider_name
 from raftalloc.core.throttle.sleepers import DEADLINE_SLACK_MS
 
 _INCIDENTAL: Final = (
-    # These identify the draw. `fresh` marks a holder's first.
+    # These identify the token request. `fresh` marks a holder's first.
     "sequence",
     "fresh",
-    # These are measured from the time of the draw.
+    # These are measured from the time of the token request.
     "expires_ms",
     "claim_until_ms",
     "asleep_since_ms",
     "retry_after_ms",
     "earliest_ms",
-    # The stored claim stays in force. As in `sleepers.sleep_ms`, only `claim_depth` must match.
+    # The stored earmark stays in force. As in `sleepers.sleep_ms`, only `claim_depth` must match.
     "claim",
     # `_is_repeat` has its own checks for these.
     "reason",
     "charged",
     "deadline_ms",
 )
-"""The fields that can differ between two draws although the holder's wait is the same."""
+"""The fields that can differ between two token requests although the holder's wait is the same."""
 
 
 def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) -> RateDrawn | None:
-    """Return the record that a draw would write, if it is only throttled again as before."""
+    """Return the record that a token request would write, if it is only throttled again as before."""
     name = provider_name(state, command.caller, command.holder)
     previous = state.throttle.provider(name).holders.get(command.holder)
-    # `previous.reason` is set if the last draw was throttled. `billing.keep` asks to keep a hold on a
+    # `previous.reason` is set if the last token request was throttled. `billing.keep` asks to keep a hold on a
     # budget, which needs renewing.
     if not (command.sleep and previous and previous.reason) or command.billing.keep:
         return None
@@ -102,7 +102,7 @@ def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
     """Return whether a new record describes the same wait, so that it need not be stored."""
     if not record.reason or record.charged or _lapses_unless_stored(record):
         return False
-    # The deadline is recomputed from each draw's timeout, so it drifts by the time in transit.
+    # The deadline is recomputed from each token request's timeout, so it drifts by the time in transit.
     if abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:
         return False
     # Copy the incidental fields from the old record, so that only the others are compared.
@@ -111,7 +111,7 @@ def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
 
 
 def _lapses_unless_stored(record: RateDrawn) -> bool:
-    """Return whether a record renews a polling holder's claim, a hold or a fallback lease.
+    """Return whether a record renews a polling holder's earmark, a hold or a fallback lease.
 
     A fallback lease is the right to use a share of the rate during an outage (see `fallback`).
     """

@@ -1,12 +1,12 @@
-"""Find when a sleeping holder should draw again, and drop those that have gone.
+"""Find when a sleeping holder should request tokens again, and drop those that have gone.
 
-A holder with a long wait *sleeps* instead of polling: it keeps its place in the fair queue, and the
-leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` whether a draw would
-change anything: a grant, a rejection, a different claim or a timeout. Waking a holder too early
-costs only a draw.
+A holder with a long wait sleeps instead of polling: it keeps its place in the fair queue, and the
+leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` whether a token
+request would change anything: a grant, a rejection, a different earmark or a timeout. Waking a
+holder too early costs only a token request.
 
-A sleeper's `record` is its latest draw. Its *claim* is the tokens that those behind it must leave, on
-its first `claim_depth` limits. A holder that went to sleep during a pause has no claim.
+A sleeper's `record` is its latest token request. Its earmark applies to its first `claim_depth`
+limits. A holder that went to sleep during a pause has no earmark.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from raftalloc.core.throttle.circuits import Membership
 from raftalloc.core.throttle.fair_queue import GRACE_MS, FairQueue
 
 DEADLINE_SLACK_MS: Final = 1_000
-"""The error allowed in a stored deadline, which includes the time that its draw was in transit."""
+"""The error allowed in a stored deadline, which includes the time that its token request was in transit."""
 
 
 def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
-    """Return the expected time until a draw would change a sleeper's state, or 0 if it would now."""
+    """Return the expected time until a token request would change a sleeper's state, or 0 if it would now."""
     route = current_route(state, record)
     need = record.sleeps_for
-    # Wake it if a draw would now be rejected, or would queue on other limits.
+    # Wake it if a token request would now be rejected, or would queue on other limits.
     if isinstance(route, Rejection) or route.scopes != record.scopes:
         return 0
     limits = route.limits(state, now_ms)
@@ -46,12 +46,12 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     # is the estimate to return.
     shortest_wait_ms = earliest_ms(limits, need)
     member = Membership.of(state, route, record)
-    # As in a draw, a holder whose probe is still running may not start another.
+    # As in a token request, a holder whose probe is still running may not start another.
     if blocked := health.check(member, record.holder, now_ms, may_probe=not record.probe):
         wait_ms = blocked.retry_after_ms if _sleeps_through(route.provider, record, blocked) else 0
         shortest_wait_ms = max(shortest_wait_ms, wait_ms)
     else:
-        # Try the draw at the holder's place in the queue (`tag`). The result is not stored.
+        # Try the token request at the holder's place in the queue (`tag`). The result is not stored.
         queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
         turn = queue.take(need, need, wait=True, may_sleep=True)
         is_unchanged = turn.sleeps and turn.claim.depth == record.claim_depth
@@ -65,13 +65,13 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
 def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -> bool:
     """Return whether a holder can stay asleep while its calls are stopped.
 
-    Only a pause can be slept through. A sleeper without a claim stays asleep in the pause that it went
-    to sleep for. One with a claim must not keep tokens for long from callers that are not paused. It
+    Only a pause can be slept through. A sleeper without an earmark stays asleep in the pause that it went
+    to sleep for. One with an earmark must not keep tokens for long from callers that are not paused. It
     stays asleep only if the pause is provider-wide and brief, or stops everyone who shares its limit.
     """
     if blocked.reason != throttle.PAUSED:
         return False
-    # `awaited_scope` is the widest limit that it claims or, without a claim, the pause that it awaits.
+    # `awaited_scope` is the widest limit on which it has an earmark or, without one, the pause that it awaits.
     is_same_scope = blocked.scope == awaited_scope(record)
     if not record.claim:
         return is_same_scope
@@ -88,7 +88,7 @@ def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -
 def drop_claims(state: State, command: DropClaims) -> Decision:
     """Take those of the named holders that still sleep out of the queue.
 
-    The command names sleepers that no longer listen, whose claims would keep tokens from others.
+    The command names sleepers that no longer listen, whose earmarks would keep tokens from others.
     """
     for holder in command.holders:
         if holder in state.throttle.provider(command.name).sleepers.records:

@@ -1,9 +1,8 @@
 """Count outcomes by caller, team and model, and find the widest breaker that they should open.
 
-A *circuit* is a set of calls with one breaker, and a caller's *team* is its configured quota, or else
-`DEFAULT`. The circuits form a tree: a caller's own, then its team's for that model, then the model's,
-then the whole provider. Each has a *tally* of recent outcomes. The whole provider's counts only calls
-that name no model, so one model's failures cannot open it.
+The circuits form a tree, with a breaker for each: a caller's own, then its team's for that model,
+then the model's, then the whole provider. Each has a *tally* of recent outcomes. The whole
+provider's counts only calls that name no model, so one model's failures cannot open it.
 
 A tally also has *witnesses*: the last few circuits just below it that reported, each with `healthy_ms`,
 when a caller in it was last mostly succeeding. So a report takes constant work.

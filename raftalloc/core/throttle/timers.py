@@ -72,7 +72,7 @@ def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
         # Removing the last limit can remove the provider, and its pause would be lost with it.
         wait_ms = max(wait_ms, provider.health.paused_until_ms - state.now_ms)
     # The unreserved limit is the rate that allocations leave to other callers. Keep it while any
-    # allocation has a rate and anyone draws.
+    # allocation has a rate and anyone requests tokens.
     in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
     # Held tokens may yet be charged, prepaid ones refunded, and leased fallback shares spent.
     if not (wait_ms or limit.held or limit.prepaid or limit.leases or in_use):

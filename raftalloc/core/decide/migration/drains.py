@@ -1,7 +1,7 @@
 """Migrate all allocations off a node or provider, and retry those that do not fit elsewhere.
 
 Each attempt goes through the allocations by priority and starts a migration (see `moves`) for those
-that fit. With the rule `capacity_waits`, the others *compete*: they may hold capacity as it is freed,
+that fit. With the rule `capacity_waits`, the others compete: they may hold capacity as it is freed,
 and preempt (see `waits`). Attempts repeat with backoff until every allocation has a replacement.
 
 A gang with a *strict layout* must keep all its members in one topology domain, such as a rack (strict
@@ -207,10 +207,7 @@ def _allowed_nodes(state: State, row: int, source_row: int) -> Mask | None:
 
 
 def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
-    """Select the nodes to which a drain can move a member without breaking its strict layout.
-
-    A *domain* is the nodes that share a value of the gang's topology key, such as one rack.
-    """
+    """Select the nodes to which a drain can move a member without breaking its strict layout."""
     terms = load_saved_request(state, row).terms
     nodes = column(state, "node")  # The fleet row of each allocation row.
     domains = state.fleet.domains(terms.gang_key)  # The domain number of each fleet row.

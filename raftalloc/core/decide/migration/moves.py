@@ -9,9 +9,8 @@ has a deadline (0 means none), the original ends then regardless, with reason `M
 The migration is aborted and the original kept if the replacement ends first or its node is lost at
 the deadline. The replacement's lease lasts at least one TTL past the deadline, but not past its end.
 
-A *draw*, an allocation granted from a reservation, must stay with that reservation. It can migrate
-only when it is *left behind*: the reservation has moved to another node or provider, and the
-replacement follows it there.
+A draw must stay with its reservation. It can migrate only when it is *left behind*: the reservation
+has moved to another node or provider, and the replacement follows it there.
 
 The allocation table links the two by ID: the original's `replacement`, and the replacement's
 `replaces`. Both are 0 outside a migration.

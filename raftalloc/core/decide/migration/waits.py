@@ -1,8 +1,8 @@
 """Let the allocations that must leave a node, but fit nowhere, compete for capacity.
 
-Such an allocation begins a *wait* (see `scheduler.capacity_waits.waits`). A wait can have a *hold*,
-which keeps capacity on a target node from lower priorities as it is freed. It can also preempt,
-which turns the hold into a claim on the capacity that its victims free.
+Such an allocation begins a capacity wait (see `scheduler.capacity_waits.waits`). Its hold keeps
+capacity on a target node from lower priorities as it is freed. The wait can also preempt, which
+turns the hold into a claim.
 
 A wait and its hold are one `CapacityAwaited` event, which has a hold if it names suppliers. Its owner
 is the allocation that must move. `allowed_nodes` is a mask over fleet rows, or None for any node.

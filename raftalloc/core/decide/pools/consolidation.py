@@ -1,6 +1,6 @@
 """Empty the nodes of an elastic pool whose work fits elsewhere, so that they can be retired.
 
-- Distant reservations move to *fixed* nodes, which the autoscaler does not manage.
+- Distant reservations move to fixed nodes.
 - If the pool has `consolidate` set and is not growing, all allocations of a node migrate to fixed
   nodes or to other busy nodes of the pool. A node's allocations move together or not at all, since
   moving only some would disturb work and free no node.

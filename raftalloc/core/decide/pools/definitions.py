@@ -1,7 +1,6 @@
 """Define and delete pools, and move nodes between them.
 
-A pool with a `capacity` is *elastic*: that is the size of its node *template*, from which the
-autoscaler adds nodes. Those are the pool's *managed* nodes.
+A pool with a `capacity` is elastic: that is the size of its node template.
 
 A pool also exists without a definition, as long as nodes name it in their attributes. Its `version`
 is the log index of its last change. A command gives the version that it expects, `CREATE` if the pool

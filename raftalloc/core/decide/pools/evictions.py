@@ -5,10 +5,9 @@ every `RETRY_MS` until the node is clear, and ends the remaining ones at its dea
 Unlike a drain, it leaves the node open to the work of the new pool.
 
 A `PoolEviction` event with `retry_ms=0` ends the eviction. An allocation's `wish` column is its saved
-request, which the members of a gang share. A `supplier` is the fleet row of the node or provider.
+request, which the members of a gang share. A `supplier` is a fleet row.
 
-A *victim* is an allocation that has notice of its preemption, and *sparing* it withdraws the notice.
-Each notice names its preemptor, which here is the `eviction_id`.
+Each victim's notice names the `eviction_id` as its preemptor.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ An order is in the log before any machine is created, and only the call that mad
 A restart or failover can therefore lose an order, which then times out, but cannot repeat one.
 Deletion works the other way around: a node stays `REMOVING` until its removal is confirmed.
 
-The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that fails
-or times out goes straight to `REMOVING`. An `IDLE` node can be retired once the pool's *cooldown* has
-passed. With the rule `adaptive_scaling`, that includes drained nodes.
+The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that
+fails or times out goes straight to `REMOVING`. An `IDLE` node can be retired once the pool's cooldown
+has passed. With the rule `adaptive_scaling`, that includes drained nodes.
 
 A lost node is never retired at once. It has two routes to `REMOVING` with the reason `LOST`:
 
@@ -188,7 +188,7 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
     if not fleet.is_ready[row] or size.keeps_idle:
         return ""
     if state.reservations.on_supplier(fleet.ids[row]):
-        # The node is not in use, so its reservations are *distant*: they start more than
+        # The node is not in use, so its reservations are distant: they start more than
         # `startup_ms + cooldown_ms` from now, and a new node could serve them. The pool must be able to
         # order that node. With `max_nodes` 4, a total of 4 drops to 3 and leaves room for the order, but
         # a total of 5 does not. Waiting work (`size.needed`) could use up that room.

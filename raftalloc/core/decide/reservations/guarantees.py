@@ -9,14 +9,12 @@ Three kinds of reservation are at risk:
 
 - One that lost a supplier. The ID of that supplier is empty in its event.
 - One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
-- A *tentative* one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
+- A tentative one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
 
-A *supplier* is a node or provider, and `node_id` can name either. A `booking` is a reservation's
-event: its terms and its current supplier for each kind. A reservation is *open* during its window.
+A `node_id` parameter can name any supplier.
 
-With the rule `capacity_waits`, a reservation at risk can have a *wait* (`CapacityAwaited`). A wait that
-names suppliers has a *hold*, which keeps their freed capacity from lower priorities (see
-`scheduler.capacity_waits.waits`).
+With the rule `capacity_waits`, a reservation at risk can have a capacity wait, whose hold keeps
+freed capacity from lower priorities (see `scheduler.capacity_waits.waits`).
 
 `check_supplier` reacts to a change of a node or provider, and `check_reservation` to a timer.
 `relocation` finds the new suppliers.

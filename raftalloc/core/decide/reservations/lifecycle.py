@@ -1,13 +1,8 @@
 """Book, open, relocate and end reservations.
 
-`scheduler.reservations.booking` searches for a window and suppliers; this module records the result.
-A reservation of several nodes is a *group*, with one `Reservation` per node. A *template* is a
-recurring, conditional or named reservation, which books ordinary ones (see `templates`).
-A booking plan has one *slot*, the resources and their placement, for each node.
-
-A `booking` is a reservation's event: its terms, and its *supplier* (node or provider) for each kind. A
-reservation *opens* at its start, after which allocations can be *drawn* from it. It is *at risk* while
-it lacks a supplier (see `guarantees`).
+`scheduler.reservations.booking` searches for a window and suppliers; this module records the
+result. `templates` handles the reservations that are booked later, and `guarantees` those at risk.
+A booking plan has one reservation slot for each node.
 """
 
 from __future__ import annotations

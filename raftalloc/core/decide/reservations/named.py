@@ -1,10 +1,10 @@
 """Create and change named reservations.
 
 A name is unique within the quota that is charged, which keeps the names of tenants apart. Every
-named reservation is a *template*: a stored definition, from which ordinary reservations are booked.
-So its ID stays the same when those bookings are replaced.
+named reservation is a template, so its ID stays the same when the reservations booked from it are
+replaced.
 
-A definition is a *series* of windows (`cron`), a conditional window (`trigger`) or a single window.
+A definition is a series of windows (`cron`), a conditional window (`trigger`) or a single window.
 Only a single window is booked here; `templates` books the others when their time comes.
 """
 

@@ -1,11 +1,7 @@
 """Find other suppliers for a reservation. `guarantees` decides when, and emits the events.
 
-A *supplier* is a node or provider. A `booking` is a reservation's event: its terms and its current
-supplier for each kind. Only the resources of the suppliers that it leaves are placed again, in the
-capacity that stays free for the rest of its window.
-
-A reservation is *at risk* while it lacks a supplier. It is *tentative* if it was accepted although work
-without an end time is in its way. One at risk can have a *hold*, which keeps freed capacity for it.
+Only the resources of the suppliers that a reservation leaves are placed again, in the capacity that
+stays free for the rest of its window.
 """
 
 from __future__ import annotations
@@ -84,7 +80,7 @@ def move_to_smaller_node(
 
 
 def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMoved | None:
-    """Plan a move to a *fixed* node, one that the autoscaler does not manage, or return None.
+    """Plan a move to a fixed node, or return None.
 
     Placement prefers fixed nodes, so it is enough to place once and check the result.
     """
@@ -168,10 +164,10 @@ def _nodes_within_group(
 ) -> tuple[list[int], Mask]:
     """Return the node rows that a reservation must leave to others, and its eligible nodes.
 
-    A reservation of several nodes is a *group* of members, each of which needs a node of its own.
-    So the nodes that other members have, or hold with precedence, are taken. A node for which a
-    tentative member waits is taken too if that member has another size. If it has the same size, the
-    node stays eligible even when cordoned.
+    Each member of a reservation group needs a node of its own. So the nodes that other members
+    have, or hold with precedence, are taken. A node for which a tentative member waits is taken too
+    if that member has another size. If it has the same size, the node stays eligible even when
+    cordoned.
     """
     booking = reservation.event
     taken = []

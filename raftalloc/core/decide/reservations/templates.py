@@ -1,17 +1,17 @@
 """Define, extend, trigger and retry recurring and conditional reservations.
 
-Both are *templates*: they hold no capacity, and book ordinary reservations when their time comes.
+Both are templates: they hold no capacity, and book ordinary reservations when their time comes.
 
-- A recurring one is a *series* of *occurrences*. The leader computes their start times and sends
+- A recurring one is a series of occurrences. The leader computes their start times and sends
   them in `ExtendSeries`.
 - A conditional one is booked once, when its trigger fires or its workflow starts or ends.
 
 A window that cannot be booked is recorded in `Template.unbooked` under its *window key*: the start of
 its occurrence, or `_CONDITIONAL_KEY`. It is retried on a timer.
 
-The first window that lacks only capacity also has a *wait*, recorded by a `CapacityAwaited` event. A
-wait that names suppliers has a *hold*: it keeps their capacity from lower priorities as that is freed.
-The wait ends once the window is booked or over (see `scheduler.capacity_waits.waits`).
+The first window that lacks only capacity also has a capacity wait, whose hold keeps freed capacity
+from lower priorities. The wait ends once the window is booked or over (see
+`scheduler.capacity_waits.waits`).
 """
 
 from __future__ import annotations

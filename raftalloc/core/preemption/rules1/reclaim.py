@@ -3,7 +3,7 @@
 A pending request may preempt other quotas that borrow a kind it lacks. The two sides are compared
 where their paths in the quota tree diverge, with the request already charged. By reclaim setting:
 
-- `own` or `fair`: an *owner*, a side within its nominal quota for every requested kind, may preempt
+- `own` or `fair`: an owner, a side within its nominal quota for every requested kind, may preempt
   any priority.
 - `fair` only: any other side may preempt equal or lower priorities. Its share must be below the
   victim's share before, and at most that share afterwards unless the victim's weight is 0.
@@ -18,8 +18,8 @@ strategy. See also docs/concepts/quotas.md.
 The search first frees capacity for each member, comparing the `ROWS_MAX` nodes or providers with the
 smallest shortfall by the cost rules of `priority`. It then frees any quota still needed.
 
-A side's *share* measures its borrowing relative to its weight (`fairshare.borrowers`). A *row* on its
-own is a node's or provider's fleet row. Candidates and victims are rows of the allocation table.
+`fairshare.borrowers` computes a side's share. A `row` on its own is a fleet row. Candidates and
+victims are rows of the allocation table.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Run preemption for a pending request: quota reclaim first, then priority.
 
-The victims get a notice, and the request gets a *claim*: a planned start at the end of their grace
-period. A `Sought` event records when the request next searches.
+The victims get a notice, and the request gets a claim that starts at the end of their grace period.
+A `Sought` event records when the request next searches.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 A request delays a planned start if it is still running then, and takes headroom that the plan needs
 under some rule. Budgets are not forecast: they are consumed over time, and no release refills them.
 
-A *charge* is what a request would add to its quotas, and *headroom* is what a quota rule still
-allows. A `Shortfall` reports one rule's headroom as `free`, and here need not be a violation.
+A `Shortfall` reports one rule's headroom as `free`, and here need not be a violation.
 
 For example, a quota of 8 cores has 6 in use until 10:00, when a request for 8 is planned. A new
 request for 2 fits now, but conflicts with the plan unless it ends by 10:00.

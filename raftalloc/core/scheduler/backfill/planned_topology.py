@@ -3,8 +3,7 @@
 For example, a planned request must not share a rack with the label `app=db`. A request with that
 label is kept out of the racks of the planned nodes, unless it ends before the plan starts.
 
-A *domain* is the nodes that share a rule's attribute, such as a rack. Besides the plans that the
-caller passes, *claims* are protected: the plans of requests that wait for their victims to leave.
+Claims are protected as well as the plans that the caller passes.
 """
 
 from __future__ import annotations
@@ -31,8 +30,7 @@ def repelling_rules(spec: PlacementSpec) -> list[Spread | Affinity]:
 def _claims_ahead(state: State, queued: Queued) -> list[PlannedStart]:
     """Return the claims that precede the request's own, so that no two block each other.
 
-    A request without a claim gets them all. A claim is *firm*, and counts here, only with the rule
-    `firm_claims`.
+    A request without a claim gets them all. A claim counts here only with the rule `firm_claims`.
     """
     plans = state.planned_starts
     claims = [

@@ -1,13 +1,11 @@
 """Migrations and reservations that compete with pending requests for capacity.
 
 An allocation that must leave its node, or a reservation without a node, may find no room. It then
-gets a *capacity wait* (`CapacityAwaited`), which has a priority and can keep freed capacity in a
-*hold*. The allocation, reservation or template that waits is the wait's *owner*.
+gets a capacity wait (`CapacityAwaited`), which has a priority and can keep freed capacity in a wait
+hold.
 
 Start with `waits`. `wait_turns` lets higher priorities go first once there is room, and
 `replacements` describes a migration as a request.
 
 Waits need the rule `capacity_waits`.
-`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

@@ -1,8 +1,6 @@
 """Describe the replacement of a migrating allocation as a request.
 
-A migration first grants a *replacement* elsewhere, and then ends the original. In the allocation
-table, the original's `replacement` and the replacement's `replaces` name each other. The `wish` column
-refers to the placement requirements that were saved with the grant.
+The placement requirements come from the original's saved request.
 """
 
 from __future__ import annotations

@@ -3,10 +3,4 @@
 Start with `ranking`, which orders the queue buckets. `cursors` selects the request to try within a
 bucket. `overdue` selects the requests to protect from starvation, and `preemptors_first` avoids
 starting a request that another would preempt at once.
-
-Alike requests wait in a queue *bucket*. Its *head* is its first request, and its *slot* is its
-index in the bucket arrays.
-
-`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

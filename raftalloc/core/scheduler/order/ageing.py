@@ -1,10 +1,10 @@
 """Make starved requests overdue, within a small share of the fleet.
 
-Invariant: a backlog earns no rank. A bucket's head is *starved* only if
+Invariant: a backlog earns no rank. A bucket's head is starved only if
 
 - it has waited one ageing interval for each priority from its own to `CRITICAL`;
-- it is *passed over*, and nothing ahead in its *line* is running that started while it waited
-  and within `PROGRESS_INTERVALS` (`overtaking` defines both terms); and
+- it is passed over (see `overtaking`), and nothing ahead in its line is running that started
+  while it waited and within `PROGRESS_INTERVALS`; and
 - a start could be planned for it, so that the rank is of use.
 
 A review makes the oldest starved requests overdue, one per line, while the overdue requests and their

@@ -1,9 +1,8 @@
 """Track the request to try next in each queue bucket during one admission pass.
 
-A *bucket* holds the pending requests that differ only in duration. It is first come, first served,
-unless a reservation, plan or budget blocks only its longer requests. A cursor then moves to the next
-request that is shorter than all blocked ones, and the bucket takes that request's place in the queue
-order (`set_candidate`).
+A bucket is first come, first served, unless a reservation, plan or budget blocks only its longer
+requests. A cursor then moves to the next request that is shorter than all blocked ones, and the
+bucket takes that request's place in the queue order (`set_candidate`).
 
 For example, a bucket has requests for 3, 4, 2 and 1 hours, and a reservation needs the node in 90
 minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts.

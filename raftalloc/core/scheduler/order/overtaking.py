@@ -1,8 +1,8 @@
 """Find the running work that has overtaken a pending request.
 
-A request's *line* is the requests of its agent type and priority. An *overtaker* is a live allocation
-that started while the request waited and uses something that it needs, unless it was ahead in that line.
-Reading this from the live allocations costs nothing per grant, and needs no state.
+A request's overtakers are the live allocations that started while it waited and use something that
+it needs, except those that were ahead in its line. Reading this from the live allocations costs
+nothing per grant, and needs no state.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The queue order and the preemption rules can disagree. An aged request of low priority ranks first,
 but a newer one of high priority may still preempt it. Starting the first would waste its work.
 
-This needs the rule `preemptors_first`. Only the *head*, or first request, of each queue bucket can
-take a turn. `candidates` selects the buckets that the admission pass has yet to try.
+This needs the rule `preemptors_first`. Only the head of each queue bucket can take a turn.
+`candidates` selects the buckets that the admission pass has yet to try.
 
 The later request may be blocked by nothing but the planned start of the first. With the rule
 `yielding_plans`, the first then gives up that plan, and gets a new one when it is next overtaken.

@@ -14,11 +14,9 @@ Overdue requests are ordered by arrival alone. `fifo` is implemented by starting
 
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
-Alike requests wait in a queue *bucket*. Its *head* is its first request, and its *slot* is its
-index in the bucket arrays. A *level* is the number of classes gained by ageing. Only the head gets
-`Aged` events. A bucket's arrival is that of its
-*candidate*: the head, unless `cursors` has moved on. Shares belong to *requesters*: an agent type and,
-under hierarchical DRF, the request's dominant kind.
+Only a bucket's head gets `Aged` events. A bucket's arrival is that of the request to try next: the
+head, unless `cursors` has moved on. Shares belong to *requesters*: an agent type and, under
+hierarchical DRF, the request's dominant kind.
 
 A requeued victim never ranks ahead of its pending preemptor (`Queued.behind`), or it would take
 back the capacity that it has just freed.

@@ -1,7 +1,6 @@
 """The unit of demand for which elastic pools are sized.
 
-A *member* is one allocation that a request asks for. `Column` is the type of any integer array.
-Here it holds either pool indexes, or one number for each entry of `Batch.pools`.
+A `Column` here holds either pool indexes, or one number for each entry of `Batch.pools`.
 """
 
 from __future__ import annotations

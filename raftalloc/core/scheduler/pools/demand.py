@@ -4,16 +4,15 @@ A new node helps only work that lacks nothing else. Members therefore count only
 providers allow, and each batch uses up its part of those. For example, 100 pending members of 1 core
 count as 8 if their quota has 8 cores left.
 
-Requests are taken by queue *bucket* (alike requests, the first of which is the *head*), in the order
-of priority and arrival. A bucket counts with the first of its *options*, the primary demand or an
-alternative, that has quota and for which some pool has room. A gang with roles instead gives a batch for
-each role that has room. An elastic gang counts with its minimum, because it starts as soon as that many
-members fit.
+Requests are taken by queue bucket, in the order of priority and arrival. A bucket counts with the first
+of its options that has quota and for which some pool has room. A gang with roles instead gives a batch
+for each role that has room. An elastic gang counts with its minimum, because it starts as soon as that
+many members fit.
 
-A pool's *spare* nodes are those that are empty, are on order or may still be ordered, and its *room* is
-the number of members that fit on them. For example, two gangs of 6 members wait, and each member needs a
-whole node. If their quota allows 10 members and the pool has 8 spare nodes, one whole gang counts: 6
-members. With 4 spare nodes and room for 2 members on nodes that are in use, the batch has 4 members.
+A pool's room is the number of members that fit on its spare nodes. For example, two gangs of 6 members
+wait, and each member needs a whole node. If their quota allows 10 members and the pool has 8 spare
+nodes, one whole gang counts: 6 members. With 4 spare nodes and room for 2 members on nodes that are in
+use, the batch has 4 members.
 
 The result is a series of `Batch` objects: a number of identical members, the pools that could serve
 them, and their layout, such as one per node (`apart`) or several on one node (`together`). `batch`

@@ -1,6 +1,6 @@
 """Count the nodes of elastic pools: those in use, those still free, and those that may be added.
 
-An *empty* node has no allocations or reservations, and is as good as a new one. For each pool:
+An empty node has no allocations or reservations, and is as good as a new one. For each pool:
 
     unused = empty nodes + nodes on order
     spare  = unused + nodes that may still be ordered

@@ -124,7 +124,7 @@ class _Packing:
     def _pack(self, batch: Batch) -> None:
         """Add a batch to its pools' packers.
 
-        The arrays have one entry per pool of the batch, and *room* is a number of members. A pool's
+        The arrays have one entry per pool of the batch, and room is a number of members. A pool's
         spare nodes fill up in this order:
 
             | packed by earlier batches | unused: empty or on order | still to be ordered |

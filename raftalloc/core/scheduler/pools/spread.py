@@ -1,7 +1,6 @@
 """Divide pending members among the topology domains of elastic pools, as a spread rule requires.
 
-A *domain* is the nodes with one value of the rule's attribute, such as a zone. Its *count* is the
-number of allocations there that have the rule's label.
+A domain's *count* is the number of allocations in it that have the rule's label.
 
 Members go to the domains with the fewest, as in water-filling. A domain that runs out of room caps
 the others at its own count plus the rule's `max_skew`. Nodes ordered beyond that would stay empty.
@@ -9,8 +8,8 @@ the others at its own count plus the rule's `max_skew`. Nodes ordered beyond tha
 For example, zones A and B run 3 and 1 members, and 4 more are pending. A gets 1 and B gets 3. If B
 has room for only 1 and `max_skew` is 1, then B gets 1 and A none.
 
-A *member* is one allocation of a request. A pool is identified by the index of its node *template*,
-which describes the nodes that it orders. Older pools have lower indexes. Room comes from:
+A pool is identified by the index of its node template. Older pools have lower indexes. Room comes
+from:
 
     occupied nodes   eligible existing nodes that are not spare
     spare nodes      the empty nodes that a pool has, expects or may still order
@@ -187,8 +186,8 @@ def _water_fill(
 ) -> Column:
     """Return how many members each domain gets if the lowest counts are raised first.
 
-    A *level* is the count to which all domains are raised, as far as their room allows. Ties go to a
-    domain that can take another member without ordering a node, and then to the oldest pool.
+    All domains are raised to one count, as far as their room allows. Ties go to a domain that can
+    take another member without ordering a node, and then to the oldest pool.
     """
 
     def up_to(level: int) -> Column:

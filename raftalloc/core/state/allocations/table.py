@@ -11,8 +11,8 @@ Snapshots store the column names, so some terse ones remain:
 - `agent`, `workflow`, `agent_type`, `principal` and `labels` are numbers in the `StringPool`. So are
   two encoded records: `wish`, the parts of the request that are needed to place the allocation again,
   and `again`, how to requeue it after a preemption. Each is 0 if there is none.
-- `protected` marks a non-preemptible allocation. `preemptor` is set on a *victim*, an allocation that
-  has been given notice, to the ID of whatever preempts it at `preempt_ms`. It is negative for a quota.
+- `protected` marks a non-preemptible allocation. `preemptor` is set on a victim, to the ID of
+  whatever preempts it at `preempt_ms`. It is negative for a quota.
 - `quota` and `node` are rows. `node` is -1 for an allocation that uses only providers.
 - `token` is the fencing token, and `index` the log index of the grant.
 - During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
@@ -113,8 +113,8 @@ class AllocationTable:
     `sync_counts`.
 
     Attributes:
-        by_reservation: The rows allocated from each reservation, as an ordered set. *Derived*: snapshots
-            omit it, and `rebuild_indexes` restores it.
+        by_reservation: The rows allocated from each reservation, as an ordered set. Derived by
+            `rebuild_indexes`.
         victims: The rows that each preemptor has given notice. Derived.
         tombstones: Why recent allocations ended.
     """

@@ -10,10 +10,9 @@ Row masks that many requests share are derived caches. A registration updates it
 constraints and GPU models, and drops the others. `eligible_mask` combines a node's state with:
 
 - `constraint_mask`: its attributes match the request.
-- `count_untolerated_taints`: it has no *hard* taint that the request does not tolerate. A *soft*
+- `count_untolerated_taints`: it has no hard taint that the request does not tolerate. A soft
   taint only makes a node less preferred.
-- `access_mask`: it is not in a *dedicated* pool, which serves only named quotas, unless the request's
-  quota is admitted to that pool.
+- `access_mask`: it is not in a dedicated pool, unless the request's quota is admitted to that pool.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A cache of node filters: the requirements of a request that do not depend on usage.
 
-A *filter* here gives each node a *tier*. Placement prefers lower tiers, and never uses a node in the
-tier `node_search.CLOSED` (255), which is ineligible or throttled. The filters of `placement.filters` are
+A node filter gives each node a tier. Placement prefers lower tiers, and never uses a node in the tier
+`node_search.CLOSED` (255), which is ineligible or throttled. The filters of `placement.filters` are
 something else: separate, named masks, some of which do depend on usage.
 
 Requests with the same requirements share a filter, which the loops of `node_search` refer to by number.

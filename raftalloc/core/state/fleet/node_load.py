@@ -4,9 +4,9 @@ A report gives each kind's utilization in thousandths, including usage outside a
 values are called `shares`, and are unrelated to fair shares. A report never affects capacity, and
 expires at `until_ms`.
 
-*Excess load* is the measured amount above the allocated one at report time. Load-balancing policies
-(`spread`, `worst_fit`) treat it as used. For example, a node that reports 6 busy cores with 4
-allocated has an excess of 2. After a grant of 1 more core, it counts as using 7.
+Load-balancing policies (`spread`, `worst_fit`) treat excess load, measured at report time, as used.
+For example, a node that reports 6 busy cores with 4 allocated has an excess of 2. After a grant of
+1 more core, it counts as using 7.
 
 A node whose CPU or memory use exceeds a configured threshold is throttled: it accepts only critical
 or reserved work (see `placement.pressure`). Reports and settings only schedule that transition. It

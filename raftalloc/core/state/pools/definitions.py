@@ -1,11 +1,11 @@
 """Pool definitions, moved nodes and the nodes that the autoscaler manages.
 
-An *elastic* pool has a node template, from which the autoscaler *orders* machines. Such a
-*managed* node is `ORDERED` until it registers, then `ACTIVE` or `IDLE`, and `REMOVING` until its
-machine's deletion is confirmed (`REMOVED`). See `decide.pools.scaling`.
+The autoscaler orders an elastic pool's machines from its node template. Such a managed node is
+`ORDERED` until it registers, then `ACTIVE` or `IDLE`, and `REMOVING` until its machine's deletion
+is confirmed (`REMOVED`). See `decide.pools.scaling`.
 
-A node is *moved* when an operator assigns it to another pool. An *eviction* then clears it of the work
-that may not run in that pool.
+When an operator moves a node to another pool, an eviction clears it of the work that may not run
+there.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The order history of an elastic pool.
 
-The autoscaler *orders* machines for an elastic pool from its node *template*. An order fails if, for
-example, no machine registers within the pool's *startup timeout*.
+An order for a machine fails if, for example, none registers within the pool's startup timeout.
 
 `Machines` estimates the size of the next machine, since real ones seldom match their template
 exactly. `Backoff` delays new orders after failures, as when the cloud provider is out of stock.

@@ -1,8 +1,8 @@
 """Equivalence classes of pending requests (after Borg, EuroSys 2015, section 3.4).
 
 Requests with the same demand, constraints, quota, priority and so on either all fit or all do not,
-unless their durations matter (see `bucket_key`). They share a FIFO *bucket*, and the scheduler usually
-tries only its *head*, the oldest request. Each bucket has a *slot*: its index in the arrays.
+unless their durations matter (see `bucket_key`). They share a FIFO bucket, and the scheduler
+usually tries only its head.
 
 A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
 suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.

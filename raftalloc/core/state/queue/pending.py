@@ -1,12 +1,11 @@
 """Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests.
 
-Equivalent requests share a *bucket*, whose oldest request is its *head*. A starved head rises to
-the class `OVERDUE` (see `scheduler.order.ageing`). Freed capacity is kept for it, and for the first
-blocked requests, in a *hold*.
+The starved head of a bucket rises to the class `OVERDUE` (see `scheduler.order.ageing`). Freed
+capacity is kept for it, and for the first blocked requests, in a hold.
 
-A hold waits for *open-ended* allocations, which have no end time, but only for `Queue.hold_ms`. If it
-expires, the allocations that were already running at its start count as *long-running*. The next hold
-does not wait for those, and lasts twice as long.
+A hold waits for open-ended allocations, but only for `Queue.hold_ms`. If it expires, the
+allocations that were already running at its start count as *long-running*. The next hold does not
+wait for those, and lasts twice as long.
 """
 
 from __future__ import annotations
@@ -96,7 +95,7 @@ class Queue:
 
     Attributes:
         requests: The requests by ID, in arrival order.
-        buckets: The groups of equivalent requests. Each has a *slot*: its index in their arrays.
+        buckets: The groups of equivalent requests.
         columns: The sort keys of every request, as arrays.
         configured: Whether `settings` have ever been set. If so, a server's initial ones are ignored.
         principal_counts: The number of requests of each principal, for its pending limit. Derived.

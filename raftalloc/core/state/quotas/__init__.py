@@ -1,5 +1,5 @@
 """The quota tree, with its usage, budgets and tenants.
 
-Start with `tree`. A quota limits what is in use at once, and a budget (`budgets`, `accounts`) what is
-spent over time. An *agent type* names the quota to which a request is charged.
+Start with `tree`. A quota limits what is in use at once, and a budget (`budgets`, `accounts`) what
+is spent over time.
 """

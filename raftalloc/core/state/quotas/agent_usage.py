@@ -1,8 +1,8 @@
 """Per-agent limits and the usage counted against them.
 
 For each kind, the nearest quota at or above the agent type that sets a per-agent limit applies. It
-counts all of the agent's usage in that subtree, under any agent type. A limit that its quota
-marks as *nested* does not hide the next one above it: both apply.
+counts all of the agent's usage in that subtree, under any agent type. A limit that its quota marks
+as nested does not hide the next one above it: both apply.
 
 Usage is derived from active allocations and open reservations. It is computed when the first
 per-agent limit is set and tracked only while one exists.

@@ -1,8 +1,8 @@
 """Hierarchical borrowing and lending of quota (after Kueue's KEP-79 and `resource_node.go`).
 
-Per kind, a quota node may set a nominal quota, a borrowing limit (maximum usage above its quota)
-and a lending limit (maximum quota that others may use). Unset limits are unbounded. For a node n
-with children c:
+Per kind, a quota may set a nominal quota, a borrowing limit (maximum usage above its quota) and a
+lending limit (maximum quota that others may use). Unset limits are unbounded. For a quota n with
+children c:
 
     quota(n)        = nominal(n) + sum(quota(c) - private(c))
     private(n)      = max(0, quota(n) - lending_limit(n))
@@ -13,23 +13,23 @@ with children c:
                             quota(n) - private(n) - shared_load(n) + borrowing_limit(n))
     available(root) = quota(root) - load(root), or unbounded if root has no nominal quota
 
-In words: `quota` is a node's own plus what its children lend, and `private` is the part that it never
-lends. `load` is its usage, less what fits in its descendants' private quota. `shared_load` is the part
-of that which its parent sees. "Node" here means a quota in the tree, not a machine.
+In words: `quota` is n's nominal quota plus what its children lend, and `private` is the part that
+it never lends. `load` is its usage, less what fits in its descendants' private quota. `shared_load`
+is the part of that which its parent sees.
 
-A node without a nominal quota borrows everything from its parent. A kind that no node configures is
-unbounded. Any nominal quota on the root, even 0, bounds the whole tree, unless the root is *soft*:
+A quota without a nominal amount borrows everything from its parent. A kind that no quota configures
+is unbounded. Any nominal quota on the root, even 0, bounds the whole tree, unless the root is soft:
 then it is not enforced and available(root) is unbounded. Borrowing limits below it still apply.
 
-Invariant (KEP-79): let T(n) be a node's unused quota, counting children's up to their lending
-limits. Then T(n) >= -borrowing_limit(n), where the root's limit is 0. Any charge within `available`
+Invariant (KEP-79): let T(n) be n's unused quota, counting children's up to their lending limits.
+Then T(n) >= -borrowing_limit(n), where the root's limit is 0. Any charge within `available`
 preserves this.
 
 Example: under a root with nominal 0, `a` has nominal 10 and lending limit 4, and `b` has no settings.
 Then private(a) = 6 and quota(root) = 4, so `b` can borrow 4. Once it has, `a` has 6 available.
 
-Arrays are (rows, kinds) int64. Each change updates one chain (a node and its ancestors, leaf first)
-in O(depth). They are maintained only while some node has lending settings.
+Arrays are (rows, kinds) int64. Each change updates one chain (a quota and its ancestors, leaf
+first) in O(depth). They are maintained only while some quota has lending settings.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ class Lending:
         return Headroom(free - (booked(root) if booked else 0), root)
 
     def borrowed(self, row: int, kind: int) -> int:
-        """Return a node's usage above its own quota."""
+        """Return the load of a quota above what it owns."""
         return max(0, int(self.load[row, kind] - self.quota[row, kind]))
 
     def lent(self, chain: list[int], kind: int) -> int:
@@ -270,7 +270,7 @@ class Lending:
             self.configured_rows.pop(row, None)
 
     def _contribution(self, row: int) -> tuple[Rows, Rows]:
-        """Return the (quota, load) that a node adds to its parent, each of shape (kinds,)."""
+        """Return the (quota, load) that a child adds to its parent, each of shape (kinds,)."""
         load: Rows = np.maximum(0, self.load[row] - self.private[row])
         return self.quota[row] - self.private[row], load
 
@@ -288,7 +288,7 @@ class Lending:
             load_delta = new_load - old_load
 
     def _set_private(self, row: int) -> None:
-        """Recompute a node's private quota, which is 0 for the kinds without a lending limit."""
+        """Recompute a quota's private part, which is 0 for the kinds without a lending limit."""
         limited = self.lending[row] != NO_LIMIT
         private = np.maximum(0, self.quota[row] - self.lending[row])
         self.private[row] = np.where(limited, private, 0)

@@ -1,7 +1,7 @@
 """Fair shares as exact fractions, and a cache of computed shares.
 
-A quota's *share* is its usage relative to its weight; the lowest is served first. `core.fairshare`
-computes them, by dominant resource fairness (DRF) or by Fair Tree, which uses historical usage.
+The quota with the lowest share is served first. `core.fairshare` computes shares, by dominant
+resource fairness (DRF) or by Fair Tree, which uses historical usage.
 
 Shares are compared by cross-multiplication in Python ints, since the product of two fleet totals
 overflows int64. A share path lists the shares from a child of the root down to an agent type. Paths

@@ -1,6 +1,6 @@
 """Resolve a scoped caller's agent IDs, workflow IDs and labels within its tenant.
 
-A caller is *scoped* if its role bindings confine it to some quotas. The *tenant* of its request is the
+A caller is scoped if its role bindings confine it to some quotas. The tenant of its request is the
 highest of those that contains the request's agent type. The names in the request refer only to work
 whose agent type lies in that subtree.
 

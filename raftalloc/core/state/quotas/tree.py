@@ -56,7 +56,7 @@ class Quotas:
 
     Attributes:
         implicit: Whether each quota was created on demand for an unconfigured agent type. Such quotas
-            are *collected*, that is, deleted, once idle; see `quota.collection`.
+            are deleted once idle; see `quota.collection`.
         last_used_ms: When each implicit quota was created or its work last ended.
         is_collecting: Whether the latest log entry collected quotas.
         was_collecting: Whether the entry before it did. If so, the search for idle quotas continues
@@ -68,7 +68,7 @@ class Quotas:
         specs: The specs that differ from the default. The next four attributes index them.
         soft: The quotas whose violations are recorded instead of rejected.
         nominal_shares: The quotas whose nominal quota is a share of their parent's.
-        burstable: The quotas that may exceed their limits for a time, in a *burst*.
+        burstable: The quotas that may exceed their limits for a time.
         allocations_max: The limits on the number of allocations.
         bursts: The state of each burst that is running or recharging.
         adjustments: The rules that change limits and weights automatically. `limit` and `weights`

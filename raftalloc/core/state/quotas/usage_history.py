@@ -9,8 +9,8 @@ Sampled every s ms, this is Kueue's `usage = (1 - A) * usage + A * charged` with
 half_life)` (KEP-4136). Up to a common factor, it is also the decayed usage of Slurm and KAI.
 
 The implementation uses forward decay (Cormode et al., ICDE 2009), so stored values need no periodic
-update: later charges get larger *weights* instead. These are unrelated to fair-share weights. Time t is
-measured from a *landmark*. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
+update: later charges get larger weights instead. These are unrelated to fair-share weights. Time t
+is measured from a *landmark*. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
 
     usage(t) = (charged(t) * w(t) - offset) / w(t)
     offset   = sum over changes of delta * w(time of change)

@@ -1,4 +1,4 @@
-"""Decide which reservations a request may *draw* from, that is, allocate from.
+"""Decide which reservations a request may draw from.
 
 A request gives an ID or a name. An ID can stand for a booked reservation (`ReservationMade`) or for a
 template that books them (`ReservationDefined`); a `booking` here is either event. A template is a

@@ -1,12 +1,11 @@
 """A columnar index of reserved amounts, so that queries need not visit each reservation.
 
-A *booking* is one resource kind or GPU of one reservation. Quota checks need the peak of the
-bookings that overlap in time. That is the maximum of a step function, which rises by a booking's
-amount at its start and falls at its end. For example, 4 cores from 1:00 to 3:00 and 2 cores from
-2:00 to 4:00 give the levels 4, 6, 2 and 0, with a peak of 6.
+Quota checks need the peak of the bookings that overlap in time. That is the maximum of a step
+function, which rises by a booking's amount at its start and falls at its end. For example, 4 cores
+from 1:00 to 3:00 and 2 cores from 2:00 to 4:00 give the levels 4, 6, 2 and 0, with a peak of 6.
 
-A reservation is *upcoming* until its window starts, and *open* from then on. The quota peaks count only
-upcoming ones, because an open one is already charged to its quota as used or held.
+The quota peaks count only upcoming reservations, because an open one is already charged to its
+quota as used or held.
 
 The index is derived. The order of its entries can differ between replicas, and no result depends
 on it.
@@ -33,7 +32,7 @@ class Booking(NamedTuple):
 
     Attributes:
         quota: The row of the quota that it is charged to.
-        row: Its supplier's fleet row, or -1 if it is *unplaced*: no supplier can serve it.
+        row: Its supplier's fleet row, or -1 if no supplier can serve it.
         slot: Which resource: a kind column, or `~number` for a GPU, so that GPU 0 is -1.
         start_ms: 0 once the reservation is open.
     """
@@ -98,7 +97,7 @@ def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
 class Bookings:
     """The bookings of all upcoming and open reservations.
 
-    Each booking is an *entry*: an index into every array of `columns`. `_entries` lists those of each
+    Each booking is an entry: an index into every array of `columns`. `_entries` lists those of each
     reservation, and `_unused` the zeroed ones. Three results are cached:
 
     - `_starts`, for `starts`, until any change.

@@ -2,14 +2,12 @@
 
 A reservation is bound to suppliers and GPUs when it is created. While upcoming it holds nothing,
 but placement rejects grants that would still need that capacity when the window opens. Once open,
-its whole demand is held. Only requests that name the reservation, or whose quota it is *shared* with,
+its whole demand is held. Only requests that name the reservation, or whose quota it is shared with,
 can use it. When the window closes, their allocations end and the remainder is freed.
 
-A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
-same window. Any other reservation is a group of one. A *draw* is an allocation from a reservation.
-A reservation is *at risk* while it lacks a supplier (see `decide.reservations.guarantees`).
-A *supplier* is a node or a provider; a `node_id` parameter can name either.
-A *standing* reservation has no end. A *template* books a group for each of its windows.
+A reservation group has one `Reservation` per node, with consecutive IDs and the same window. A
+single reservation is a group of one. `decide.reservations.guarantees` handles the reservations at
+risk. A `node_id` parameter can name any supplier. A template books a group for each of its windows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Templates: recurring, conditional and named reservations.
 
-A template holds no capacity. It books ordinary reservations: one for each *occurrence* of a
-recurring series, or one when its condition is met. A named one keeps its template after booking, so
-that it can be found and changed by name. See `decide.reservations.templates`.
+A template holds no capacity. It books ordinary reservations: one for each occurrence of a recurring
+series, or one when its condition is met. A named one keeps its template after booking, so that it
+can be found and changed by name. See `decide.reservations.templates`.
 """
 
 from __future__ import annotations

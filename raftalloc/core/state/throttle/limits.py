@@ -1,16 +1,12 @@
 """The state of rate limits, token holds and provider health. `core.throttle` decides on it.
 
-A provider has one `Limit` per scope: the whole provider, a quota, an agent or an allocation. A holder
-is a limiter or permit that draws tokens, which stay held until it reports their use. A circuit is a
-set of calls, selected by quota, agent and model, that errors can stop together.
+A provider has one `Limit` per scope. A holder's tokens stay held until it reports their use.
 
-Besides the limits that operators configure, there are *derived* ones, for an allocation's rate and for
-the rate that allocations leave over, and *copies* of an agent's limit, one per tenant. A hold's
-*prepaid* part has already been taken out of the buckets. *Slots* count running calls under a
-concurrency limit.
+Besides the limits that operators configure, there are derived ones, for an allocation's rate and
+for the rate that allocations leave over, and copies of an agent's limit, one per tenant.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
-latest `RateDrawn` event, which also answers a retry of that draw.
+latest `RateDrawn` event, which also answers a retry of that token request.
 """
 
 from __future__ import annotations
@@ -202,8 +198,8 @@ class Tally(NamedTuple):
 class Health(NamedTuple):
     """The state of one circuit.
 
-    A *probe* is a trial call through a billing block, a long pause or a half-open breaker. Only the
-    whole provider adapts its rate, by AIMD (additive increase, multiplicative decrease).
+    Probes go through a billing block, a long pause or a half-open breaker. Only the whole provider
+    adapts its rate, by AIMD.
 
     Attributes:
         counts: While half-open, `counts.calls` counts successful probes. Without the rule
@@ -265,7 +261,7 @@ class Provider:
         health: The health of the whole provider.
         limits: By scope.
         holders: The latest record of each, by holder ID.
-        claimants: Derived: the polling holders that have a claim. No decision depends on their order.
+        claimants: Derived: the polling holders that have an earmark. No decision depends on their order.
         circuits: The health of quotas, agents and models that have had errors.
         tallies: Recent outcomes by circuit, least recently reported first.
     """
@@ -313,14 +309,14 @@ class Provider:
         return copies
 
     def waiters(self, now_ms: int) -> list[RateDrawn]:
-        """Return the queued holders whose last draw got nothing."""
-        # A busy holder also has a claim after a grant, but then no `reason`.
+        """Return the queued holders whose last token request got nothing."""
+        # A busy holder also has an earmark after a grant, but then no `reason`.
         records = self.claimants.values()
         polling = (record for record in records if record.reason and record.claim_until_ms > now_ms)
         return [*polling, *self.sleepers.records.values()]
 
     def put_holder(self, record: RateDrawn) -> None:
-        """Store a holder's latest draw, and index it as sleeping or polling."""
+        """Store a holder's latest token request, and index it as sleeping or polling."""
         self.holders[record.holder] = record
         self.sleepers.discard(record.holder)
         if record.sleeps_for:

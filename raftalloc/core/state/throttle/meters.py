@@ -1,12 +1,11 @@
-"""The billing state of holders, which are limiters and permits.
+"""The billing state of holders.
 
-A holder's meter is its latest `CallsBilled` event. It has running totals of the usage that the provider
-reported and of the usage that was only estimated, and a report is charged for its difference from them.
+A meter has running totals of the usage that the provider reported and of the usage that was only
+estimated, and a report is charged for its difference from them.
 
-A meter's *hold* is the estimated bill of the calls that were granted but not yet billed. Budgets keep
-that amount free.
+Budgets keep the amount of a meter's budget hold free.
 
-A limiter's meter outlives its holder as a *retired* meter, so that a report that is repeated or
+A limiter's meter outlives its holder as a retired meter, so that a report that is repeated or
 corrected after a long outage or a long call still counts exactly once.
 """
 

@@ -1,12 +1,11 @@
-"""An index of a provider's sleeping holders, so that no draw has to visit them all.
+"""An index of a provider's sleeping holders, so that no token request has to visit them all.
 
-A holder is a limiter or permit. When it is throttled, it can sleep until the server wakes it instead
-of polling. Its claim is the tokens that it waits for, which holders behind it in the fair queue must
-leave alone. A claim applies to the holder's first `claim_depth` scopes, narrowest first. A *scope* names
-a limit, such as `quota:risk`, and a *dimension* is what it counts, such as requests.
+A throttled holder can sleep until the server wakes it instead of polling. Holders behind it in the
+fair queue must leave its earmark alone. An earmark applies to the holder's first `claim_depth`
+scopes, narrowest first.
 
-A holder that sleeps through a pause of the provider has no claim, and appears only in `records` and
-`groups`.
+A holder that sleeps through a pause of the provider has no earmark, and appears only in `records`
+and `groups`.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ def place_of(record: RateDrawn) -> Place:
 
 
 def awaited_scope(record: RateDrawn) -> str:
-    """Return the widest limit that a holder claims or, without a claim, its paused circuit."""
+    """Return the widest limit on which a holder has an earmark or, without one, its paused circuit."""
     return record.scopes[record.claim_depth - 1] if record.claim else record.limiting_scope
 
 
 @dataclass(slots=True)
 class _Claims:
-    """The claims on one scope in queue order.
+    """The earmarks on one scope in queue order.
 
-    `columns[dimension][i]` is what the holder at `places[i]` claims, and `totals` has each column's sum.
+    `columns[dimension][i]` is what the holder at `places[i]` has earmarked, and `totals` has each column's sum.
     """
 
     places: list[Place] = field(default_factory=list)
@@ -54,10 +53,10 @@ class Sleepers:
     """Derived from the holders' records.
 
     Attributes:
-        records: The latest draw of each sleeping holder.
+        records: The latest token request of each sleeping holder.
         groups: The sorted places of each group's members.
-        counts: The number of claims whose widest limit is each scope.
-        by_agent: The sorted places of the claims of each (agent, rank), so that an agent's next waiter
+        counts: The number of earmarks whose widest limit is each scope.
+        by_agent: The sorted places of the earmarks of each (agent, rank), so that an agent's next waiter
             can start behind them.
     """
 
@@ -108,7 +107,7 @@ class Sleepers:
                 del self._claims[scope]
 
     def claimed_before(self, place: Place, scope: str, dimension: str, holder: str) -> int:
-        """Return the amount that sleepers ahead of `place` claim, other than `holder`."""
+        """Return the amount that sleepers ahead of `place` have earmarked, other than `holder`."""
         claims = self._claims.get(scope)
         if claims is None:
             return 0
@@ -119,7 +118,7 @@ class Sleepers:
             total = sum(column[:position])
         else:
             total = claims.totals[dimension] - sum(column[position:])
-        # A sleeper that draws again is still indexed, but must not wait for its own claim.
+        # A sleeper that requests tokens again is still indexed, but must not wait for its own earmark.
         own = self.records.get(holder)
         if own and place_of(own) < place and scope in own.scopes[: own.claim_depth]:
             total -= dict(own.claim).get(dimension, 0)

@@ -3,7 +3,4 @@
 Start with `search`. It checks quota with `quota`, and leaves room for pending requests and capacity
 waits (`plans_ahead`) and for the later occurrences of a series (`series`). `elastic` moves upcoming
 reservations out of a request's way when their pool can add nodes for them.
-
-`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

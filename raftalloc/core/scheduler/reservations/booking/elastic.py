@@ -5,7 +5,7 @@ that reservation's elastic pool can add a node in time, the reservation gives up
 for a new one. The request then runs without an end.
 
 For example, a pool's only node is reserved from 14:00, and its nodes start within 5 minutes. A request
-at 13:00 would have to end at 14:00. Instead, the reservation is marked *at risk* (`AWAITING_NODE`), which
+at 13:00 would have to end at 14:00. Instead, the reservation is marked at risk (`AWAITING_NODE`), which
 leaves it without a node until the pool has added one.
 """
 

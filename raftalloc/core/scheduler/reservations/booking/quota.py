@@ -1,7 +1,6 @@
 """Check a reservation against the quota usage that is expected during its window.
 
-A *booking* is one resource of a reservation, with its window. Its `slot` is the kind's column, and
-its `start_ms` becomes 0 when the reservation opens.
+A booking's `slot` is the kind's column, and its `start_ms` becomes 0 when the reservation opens.
 
 For example, a quota has a limit of 10 cores. An allocation of 4 runs into the window, and two bookings
 of 3 overlap the window but not each other. The expected usage is 4 + 3, so 3 more can be reserved.

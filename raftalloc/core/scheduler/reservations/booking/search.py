@@ -14,8 +14,7 @@ reservations. Within a run a later start is never worse, and the run is bisected
 For example, a window lasts 1 hour and another reservation starts at 12:00. The starts 9:00, 10:00 and
 11:00 form one run: their windows all end by then. A start at 11:30 begins the next run.
 
-A *slot* is one node's part of a reservation: its resources and their placement. A command without
-a demand reserves whole nodes, and its `Demand` has no `parts`.
+A command without a demand reserves whole nodes, and its `Demand` has no `parts`.
 
 Two things besides booked reservations can be in the way: capacity that is kept for waiting work
 (`PlansAhead`), and the occurrences that a recurring reservation has yet to book (`LaterOccurrences`).
@@ -491,10 +490,7 @@ def check_reservation_limit(state: State, added: int) -> Rejection | None:
 
 
 def missing_nodes(state: State) -> list[tuple[Reservation, Demand, int]]:
-    """Return `(first reservation, demand, count)` for each group's nodes that are not placed.
-
-    A *group* is the reservations, one per node, that one command made.
-    """
+    """Return `(first reservation, demand, count)` for each group's nodes that are not placed."""
     unplaced: dict[tuple[int, Vector], list[Reservation]] = {}
     for reservation_id in work.counted(sorted(state.reservations.at_risk), 5):
         reservation = state.reservations.by_id[reservation_id]

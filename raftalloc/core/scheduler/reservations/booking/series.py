@@ -1,8 +1,8 @@
 """Keep a new reservation from taking what a series will need for its later occurrences.
 
-A *series* is a recurring reservation, stored as a `Template`. It books an occurrence only once that is
-near enough, or *in range*. A long or distant reservation could take its place first. The later
-occurrences are therefore treated as booked, on the suppliers of the latest booked one.
+A series books an occurrence only once that is near enough, or *in range*. A long or distant
+reservation could take its place first. The later occurrences are therefore treated as booked, on
+the suppliers of the latest booked one.
 
     start <= through_ms           in range: a real reservation, unless its booking failed
     later starts in `schedule`    known: expected in exactly their windows

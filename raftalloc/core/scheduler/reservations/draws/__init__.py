@@ -6,10 +6,4 @@ A request draws in one of two ways. Start with the module for the one that you n
     `sharing`       The reservation is shared with its quota. `sharing_order` decides the turns.
 
 Both use `from_reservation`, which checks what a reservation can still supply.
-
-A *group* is the reservations, one per node, that were made together. Waiting requests are in queue
-*buckets* of alike requests, and a bucket's first request is its *head*.
-
-`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

@@ -1,8 +1,5 @@
 """Plan a request that names a reservation, and find the waiting draws that it must not pass.
 
-A *draw* is an allocation from a reservation. A *group* is the reservations, one per node, that were
-booked together. A *member* is one allocation of a request, and a *bucket* holds alike pending requests.
-
 With the rule `flexible_draws`, kinds that are not reserved come from the fleet, under the
 reservation's quota. For example, a request for a GPU and 4 CPUs draws the GPU from a reservation of
 GPUs, and takes the CPUs from the same node's free capacity. Those must be free until the window

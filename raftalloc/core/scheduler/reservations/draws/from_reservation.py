@@ -17,8 +17,8 @@ A reservation of several nodes is a group, with one reservation per node. `assig
 request's members over them. With `if_undrawn`, it pretends that nothing is drawn, and so answers
 whether the request could ever fit. Only such a request may keep capacity from others while it waits.
 
-A *supplier* is the node or provider from which a reservation has one kind. It can change: a reservation
-*moves* when it is placed again, and lacks a supplier while it is *at risk*. Three things bound a draw:
+A reservation's supplier can change when it is placed again, and is missing while it is at risk.
+Three things bound a draw:
 
     _check_remaining               earlier draws have left enough of the reserved amounts
     _check_available               there is a supplier, and preempted work has vacated it
@@ -305,7 +305,7 @@ def is_left_behind(state: State, row: int) -> bool:
 def check_replacement(state: State, row: int, demand: Demand) -> Rejection | None:
     """Return a rejection unless a draw's reservation has room for its replacement.
 
-    A *replacement* is the new allocation to which the draw in allocation row `row` migrates.
+    `row` is the allocation row of the draw that migrates.
     """
     reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
     # Provider amounts need new room only if the reservation has changed their provider.

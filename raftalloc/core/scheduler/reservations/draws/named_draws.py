@@ -1,13 +1,10 @@
 """Grant the requests that name a reservation, at once or after a wait.
 
-A *draw* is an allocation from a reservation, and a *group* is the reservations, one per node, that were
-booked together. A *template* defines a reservation that is booked later or repeatedly.
-
 Waiting draws start by priority class and then in arrival order. One that lacks reserved capacity
 keeps it from those behind, so that small draws cannot starve a large one.
 
-A reservation may also be shared with some quotas, its *sharers*, whose requests draw without naming
-it. `sharing` serves those, and a sharer's request that names it must wait for its turn among them.
+A reservation may also have sharers, whose requests draw without naming it. `sharing` serves those,
+and a sharer's request that names it must wait for its turn among them.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """Serve requests from the open reservations that are shared with their quotas.
 
-A *sharer* is a quota that a reservation is shared with. Its requests need not name the reservation:
-they try it before the rest of the fleet, taking the one that ends soonest first. A request with a
-duration draws only if it ends within the window.
+A sharer's requests need not name the reservation: they try it before the rest of the fleet, taking
+the one that ends soonest first. A request with a duration draws only if it ends within the window.
 
 `plan_new_draws` serves a request on arrival, and `serve_pending` serves the queue. In both,
 `sharing_order` decides whose turn it is.
 
-A waiting request that does not fit yet can *keep* capacity: others are refused what remains of the
+A waiting request that does not fit yet can keep capacity: others are refused what remains of the
 reservation, so that it accumulates until the request fits. Nothing is stored for this. Each draw
 instead looks for such a request, of either type:
 
@@ -16,9 +15,8 @@ instead looks for such a request, of either type:
 
 `serve_pending` needs only the second, because `Turns` already visits the sharers' requests in order.
 
-A *draw* is an allocation from a reservation, and a *group* is the reservations, one per node, that were
-booked together. A request has *members*. Those of a *gang* start together, from one group, and an
-*elastic* gang may start with fewer. Those of an *array* start independently.
+The members of a gang start together, from one reservation group, and an elastic gang may start with
+fewer. Those of an array start independently.
 """
 
 from __future__ import annotations

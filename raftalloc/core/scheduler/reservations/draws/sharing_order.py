@@ -1,20 +1,14 @@
 """Decide whose turn it is to draw from a shared reservation.
 
-A *sharer* is a quota that the reservation is shared with. Waiting requests are ranked by priority
-class, then by the dominant share of the reservation that their sharer holds, then by that of their
-agent type, and then by age. A share is divided by the quota's weight. Ageing lifts a request only as
-far as the critical class, or one sharer's backlog would end the sharing.
+Waiting requests are ranked by priority class, then by their sharer's dominant share of the reserved
+kinds, then by that of their agent type, and then by age. A share is divided by the quota's weight.
+Ageing lifts a request only as far as the critical class, or one sharer's backlog would end the
+sharing.
 
-A *dominant share* is the largest fraction held of any reserved kind. An *agent type* is the quota that a
-request names: the sharer itself, or one below it. A *draw* is an allocation from the reservation.
-
-Alike requests wait in a queue *bucket*, in arrival order. Its *head* is its first request, its *slot*
-is its index in the bucket arrays, and its *level* is the number of priority classes that the head has gained
-by ageing. A request is *overdue* once it ranks above every priority. A *group* is the reservations,
-one per node, that were made together and are shared as one.
+A reservation group is shared as one.
 
 Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
-yet *keeps* the freed capacity, which *excludes* the requests of those that hold more: they may not
+yet keeps the freed capacity, which *excludes* the requests of those that hold more: they may not
 draw even if they fit. Once it is overdue, it excludes every request that ranks behind it.
 
 For example, A and B share 8 cores with equal weights. A holds all of them, and B waits for 4. As A's
