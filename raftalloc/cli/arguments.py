@@ -15,7 +15,6 @@ import typer
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
-from raftalloc.client.model import requests
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.values import quantities, times
@@ -145,6 +144,10 @@ def _note_default_zone(text: str) -> None:
 
 def parse_constraints(words: Sequence[str]) -> list[types_pb2.Constraint]:
     """Parse node selectors such as `zone=a,b`, `zone notin (c)`, `generation>=3` and `nvme`."""
+    if not words:
+        return []
+    from raftalloc.client.model import requests  # Deferred: its dataclasses are slow to define.
+
     return requests.parse_constraints(words)
 
 

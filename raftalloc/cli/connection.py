@@ -32,7 +32,6 @@ from raftalloc.cli.suggestions import add_name_suggestion
 from raftalloc.client.client import Client
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import ConfigError, InvalidRequest, RaftallocError, Rejected
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -155,6 +154,8 @@ def open_client(connection: Connection) -> Client:
 
 async def cluster_now_ms(client: Client) -> int:
     """Return the later of the cluster clock and the local clock; an idle cluster's clock lags."""
+    from raftalloc.system import SystemClock
+
     usage = await client.usage.utilization()
     return max(usage.at_ms, SystemClock().wall_ms())
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.allocators import running_clusters
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.config.clients import ENDPOINTS_VARIABLE, find_local_directory
 from raftalloc.config.user import connection_path, load_saved_connection
@@ -63,6 +62,8 @@ def find_endpoints(
             return tuple(cluster.endpoints), Source("local", str(cluster.directory.absolute()))
     if saved := load_saved_connection():
         return saved.endpoints, Source("saved", str(connection_path()))
+    from raftalloc.agent.allocators import running_clusters  # Deferred: psutil is slow to import.
+
     running = running_clusters()
     if len(running) > 1:
         return DEFAULT_ENDPOINTS, Source("default", candidates=tuple(running))

@@ -32,13 +32,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
-from raftalloc.agent.host import process_start_ticks
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config, load_connection
 from raftalloc.config.user import AllocatorRecord
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
-from raftalloc.system import SystemClock
+from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -200,7 +199,7 @@ class LocalCluster:
         """Issue missing or expiring certificates if the CA key is available."""
         if self.config.tls.mode == "off":
             return
-        now_s = SystemClock().wall_ms() // 1000
+        now_s = system_time_s()
         # Deferred: the cryptography library is slow to import.
         from raftalloc.security.authority import CertificateAuthority
 
@@ -490,7 +489,7 @@ class Process:
             setsigdef=_RESET_SIGNALS,
             setpgroup=0,
         )
-        return cls(pid, process_start_ticks(pid))
+        return cls(pid, _start_ticks(pid))
 
     def alive(self) -> bool:
         """Return whether the process is running, reaping it if it is an exited child."""
@@ -499,7 +498,7 @@ class Process:
         try:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
         except ChildProcessError:  # Started by another CLI invocation.
-            return self.started_ticks != 0 and process_start_ticks(self.pid) == self.started_ticks
+            return self.started_ticks != 0 and _start_ticks(self.pid) == self.started_ticks
         if pid == 0:
             return True
         self.exit_code = os.waitstatus_to_exitcode(status)
@@ -514,6 +513,12 @@ class Process:
         except ProcessLookupError:
             return False
         return True
+
+
+def _start_ticks(pid: int) -> int:
+    from raftalloc.agent.host import process_start_ticks  # Deferred: psutil is slow to import.
+
+    return process_start_ticks(pid)
 
 
 def free_ports(count: int) -> list[int]:

@@ -50,11 +50,15 @@ def options(
         ),
     ] = False,
 ) -> None:
-    """Declare the global options."""
+    """Declare the global options. This runs once the command has been imported."""
+    if not gc.isenabled():
+        gc.freeze()
+        gc.enable()
 
 
 def main() -> None:
     """Run the `raftalloc` console script."""
+    gc.disable()  # Imports create almost no garbage, so collecting during them only slows startup.
     atexit.register(gc.freeze)  # Skips the interpreter's final scans of the imported modules.
     app()
 

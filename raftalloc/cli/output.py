@@ -8,17 +8,16 @@ with --json to stdout as `{"error": ...}`.
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import sys
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
-
 from raftalloc.api.json_form import to_json
+from raftalloc.cli.table import Table
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import (
     Compacted,
@@ -38,11 +37,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from google.protobuf.message import Message
+    from rich.console import Console
 
     JsonValue = str | int | float | bool | None | Sequence["JsonValue"] | Mapping[str, "JsonValue"]
 
 PIPE_WIDTH: Final = 200
 """Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
+_TERMINAL_OVERRIDES: Final = ("FORCE_COLOR", "TTY_COMPATIBLE")
 
 
 class Exit(IntEnum):
@@ -123,13 +124,32 @@ def error_record(error: RaftallocError) -> dict[str, JsonValue]:
 
 def console(*, error: bool = False) -> Console:
     """Create a console on the current stdout, or on stderr if `error` is set."""
+    from rich.console import Console  # Deferred: short commands print without it.
+
     stream = sys.stderr if error else sys.stdout
     width = None if stream.isatty() else PIPE_WIDTH
     return Console(file=stream, width=width, highlight=False, emoji=False)
 
 
+def _needs_rich(*, error: bool) -> bool:
+    """Return whether the stream is neither a plain file or pipe nor an ordinary terminal."""
+    stream = sys.stderr if error else sys.stdout
+    is_dumb = os.environ.get("TERM", "").lower() in ("dumb", "unknown")
+    return (is_dumb and stream.isatty()) or any(name in os.environ for name in _TERMINAL_OVERRIDES)
+
+
+def _write_line(text: str, dimmed: str = "", *, error: bool = False) -> None:
+    stream = sys.stderr if error else sys.stdout
+    if dimmed and stream.isatty():
+        dimmed = f"\x1b[2m{dimmed}\x1b[0m"
+    stream.write(f"{text}{dimmed}\n")
+    stream.flush()
+
+
 def printable(text: str) -> str:
     """Replace control and bidirectional characters, which untrusted names could contain."""
+    if text.isprintable():
+        return text
     return "".join(c if c.isprintable() or c == "\n" else "?" for c in text)
 
 
@@ -140,11 +160,28 @@ def pluralize(count: int, noun: str) -> str:
 
 def print_line(text: str, *, note: str = "", error: bool = False) -> None:
     """Print a line with an optional dimmed note. Neither is interpreted as markup."""
-    note_text = f"({note})" if text and note else note
-    line = Text.assemble(
-        printable(text), " " if text and note else "", (printable(note_text), "dim")
-    )
+    if text and note:
+        text = f"{text} "
+        note = f"({note})"
+    if not _needs_rich(error=error):
+        _write_line(printable(text), printable(note), error=error)
+        return
+    from rich.text import Text
+
+    line = Text.assemble(printable(text), (printable(note), "dim"))
     console(error=error).print(line, soft_wrap=True)
+
+
+def print_table(table: Table) -> None:
+    """Print a table on stdout."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
+    lines = None if _needs_rich(error=False) else table.plain_lines(width)
+    if lines is None:
+        console().print(table)
+        return
+    _write_line("", lines[0])
+    if lines[1:]:
+        _write_line("\n".join(lines[1:]))
 
 
 def show_error(
@@ -158,6 +195,8 @@ def show_error(
     if as_json:
         show_json({"error": record})
         return
+    from rich.text import Text
+
     stderr = console(error=True)
     field = f"{field_label(str(record['field']))}: " if record["field"] else ""
     message = printable(f"{field}{record['message']}")
@@ -186,24 +225,8 @@ def enum_name(name: str) -> str:
 
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     """Build a table. A trailing `#` in a column name marks it as numeric and right-aligned."""
-    result = Table(
-        title=Text(printable(title), style="bold"),
-        title_justify="left",
-        box=None,
-        pad_edge=False,
-        padding=(0, 2, 0, 0),
-    )
-    for name in columns:
-        is_numeric = name.endswith("#")
-        result.add_column(
-            Text(printable(name.rstrip("#"))),
-            justify="right" if is_numeric else "left",
-            header_style="dim",
-            overflow="fold",
-        )
-    for row in rows:
-        result.add_row(*(Text(printable(cell)) for cell in row))
-    return result
+    cells = [[printable(cell) for cell in row] for row in rows]
+    return Table(printable(title), [printable(name) for name in columns], cells)
 
 
 def format_shares(thousandths: Mapping[str, int]) -> str:

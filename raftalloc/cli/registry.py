@@ -16,6 +16,7 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
 from raftalloc.cli import aliases, output
+from raftalloc.cli.plain_values import add_shortcuts
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
 from raftalloc.installation import require_complete
 
@@ -227,9 +228,8 @@ class LazyCommandGroup(TyperGroup):
         }
         super().__init__(**{**kwargs, "commands": placeholders})
 
-    def format_help(self, context: Any, formatter: Any) -> None:
-        _hide_flag_types(self)
-        super().format_help(context, formatter)
+    def get_params(self, context: Any) -> Any:
+        return _adjust_flags(super().get_params(context))
 
     def resolve_command(self, context: Any, args: list[str]) -> Any:
         """Resolve a name, replacing its placeholder with the real command."""
@@ -313,18 +313,26 @@ def load(name: str) -> Any:
     else:
         parent.command(name)(command)
     loaded = get_group(parent).commands[name]
-    _hide_flag_types(loaded)
+    for each in walk(loaded):
+        _adjust_flags(each.get_params(typer.Context(each, help_option_names=HELP_OPTIONS)))
+        add_shortcuts(each)
     return loaded
 
 
-def _hide_flag_types(command: Any) -> None:
-    """Remove `<bool>` from the help of flags, where it suggests that they take a value."""
-    for parameter in command.get_params(typer.Context(command, help_option_names=HELP_OPTIONS)):
+def walk(command: Any) -> Iterator[Any]:
+    """Yield a loaded command and all its subcommands."""
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from walk(subcommand)
+
+
+def _adjust_flags(parameters: list[Any]) -> list[Any]:
+    for parameter in parameters:
         if getattr(parameter, "is_flag", False):
-            parameter.metavar = ""
-    if not isinstance(command, LazyCommandGroup):
-        for subcommand in getattr(command, "commands", {}).values():
-            _hide_flag_types(subcommand)
+            parameter.metavar = ""  # `<bool>` would suggest that the flag takes a value.
+            if not parameter.expose_value:  # Typer would import pydantic to convert None.
+                parameter.default = False
+    return parameters
 
 
 def load_all() -> dict[str, Any]:

@@ -10,7 +10,6 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments
-from raftalloc.client.model.placement import check_subpriority
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.times import to_wait_ms
@@ -307,8 +306,8 @@ def _set_gang_min(terms: types_pb2.Terms, text: str, field: str, _soft: bool) ->
 
 
 def _set_subpriority(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
-    value = _parse_int(text.removeprefix("-"), field) * (-1 if text.startswith("-") else 1)
-    terms.subpriority = check_subpriority(value, field) or 0
+    sign = -1 if text.startswith("-") else 1
+    terms.subpriority = sign * _parse_int(text.removeprefix("-"), field)
 
 
 def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:

@@ -15,7 +15,7 @@ from rich.text import Text
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from rich.table import Table
+    from raftalloc.cli.table import Table
 
 _GAP: Final = "  "
 _SECTION_LINES_MIN: Final = 2
@@ -27,23 +27,24 @@ def fit_table(table: Table, width: int, optional: Sequence[str] = ()) -> list[Te
 
     If it is too wide, drop the `optional` columns in order, then shorten the widest text columns.
     """
+    declared = table.to_rich().columns
     columns = [
         (
             column,
             [Text(str(column.header), style="dim"), *(Text(str(cell)) for cell in column.cells)],
         )
-        for column in table.columns
+        for column in declared
     ]
     widths = [max(cell.cell_len for cell in cells) for _, cells in columns]
 
     def excess() -> int:
         return sum(each + len(_GAP) for each in widths if each) - len(_GAP) - width
 
-    headers = [str(column.header) for column in table.columns]
+    headers = [str(column.header) for column in declared]
     for header in optional:
         if excess() > 0 and header in headers:
             widths[headers.index(header)] = 0
-    textual = [place for place, column in enumerate(table.columns) if column.justify == "left"]
+    textual = [place for place, column in enumerate(declared) if column.justify == "left"]
     for _ in range(excess()):
         widest = max(textual, key=widths.__getitem__)
         widths[widest] = max(widths[widest] - 1, 1)

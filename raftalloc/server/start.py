@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from typing import cast
 
@@ -15,6 +16,7 @@ def main() -> int:
     block_rich = "rich" not in sys.modules
     if block_rich:
         cast("dict[str, object]", sys.modules)["rich"] = None
+    _import_aiohttp()
     from raftalloc.server.main import main as run
 
     if block_rich:
@@ -22,6 +24,18 @@ def main() -> int:
     gc.freeze()
     gc.enable()
     return run()
+
+
+def _import_aiohttp() -> None:
+    """Import aiohttp without parsing the system's CA bundle. The daemon uses only its server."""
+    bundle = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        import aiohttp  # noqa: F401
+    finally:
+        del os.environ["SSL_CERT_FILE"]
+        if bundle is not None:
+            os.environ["SSL_CERT_FILE"] = bundle
 
 
 if __name__ == "__main__":

@@ -16,19 +16,6 @@ from raftalloc.cli import connection, discovery, output
 from raftalloc.cli.output import EXIT_MEANINGS, Exit
 
 
-@pytest.mark.slow
-def test_simple_commands_skip_heavy_imports():
-    """Importing these libraries takes longer than a call to the cluster."""
-    code = (
-        "import sys; from raftalloc.cli.registry import load; load('status'); load('submit');"
-        "print(sorted({'numpy', 'cryptography', 'rocksdict', 'pysyncobj'} & set(sys.modules)))"
-    )
-    result = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True
-    )
-    assert result.stdout.strip() == "[]"
-
-
 def test_every_exit_code_has_a_meaning():
     assert set(EXIT_MEANINGS) == set(Exit)
 

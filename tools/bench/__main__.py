@@ -37,6 +37,7 @@ from tools.bench.profiling import machine
 from tools.bench.registry import Bench, Context
 from tools.bench.replica import (
     catchup,
+    commands,
     failover,
     idle,
     memory,
@@ -77,6 +78,7 @@ BENCHES: Final[dict[str, Bench]] = {
         memory,
         steady,
         restart,
+        commands,
         catchup,
         aged,
         placement,

@@ -275,7 +275,7 @@ def _show(
             columns = ("NAME", f"{prices.currency or 'PRICE'}#", "PER", "MODEL", "FROM", "IMPORTED")
             shown = [any(cells) for cells in zip(*rows, strict=True)]
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
-            output.console().print(output.table("", titles, cells))
+            output.print_table(output.table("", titles, cells))
             if note:
                 output.print_line(note)
         elif not prices.token_rates:

@@ -32,10 +32,9 @@ from raftalloc.values.zones import month_bounds
 if TYPE_CHECKING:
     from fractions import Fraction
 
-    from rich.table import Table
-
     from raftalloc.api.v1 import ledger_pb2
     from raftalloc.cli.progress import ProgressBar
+    from raftalloc.cli.table import Table
     from raftalloc.client.client import Client
 
 DEFAULT_PERIOD: Final = "24h"
@@ -223,7 +222,7 @@ def _print_report(report: UsageReport) -> None:
         for line in report.lines
     ]
     columns = (report.by.upper(), "ACCOUNT", "KIND", "CLASS", "HOURS#", "UNIT", "OF CAPACITY#")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
     if report.api_usage:
         calls = [
             (
@@ -237,13 +236,13 @@ def _print_report(report: UsageReport) -> None:
             for each in report.api_usage
         ]
         titles = (report.by.upper(), "API", "MODEL", "BILLED", "COUNT#", "ESTIMATED#")
-        output.console().print(output.table("", titles, calls))
+        output.print_table(output.table("", titles, calls))
     if report.costs:
         costs = [
             (group or EMPTY_CELL, account, f"{cost:f}")
             for (group, account), cost in report.costs.items()
         ]
-        output.console().print(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
+        output.print_table(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
     period = " to ".join(
         f"{bound:%Y-%m-%d %H:%M:%S}Z" if bound else "-" for bound in (report.since, report.until)
     )
@@ -384,7 +383,7 @@ def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasReque
     response = connection.call(lambda client: client.quotas.list_quotas(request))
 
     def print_text() -> None:
-        output.console().print(tables.tree_table(response.quotas, response.agents))
+        output.print_table(tables.tree_table(response.quotas, response.agents))
         tables.print_budgets(response.quotas)
         if response.agents_left_out:
             output.print_line(f"{response.agents_left_out} more agents not shown")
@@ -397,7 +396,7 @@ def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) ->
     response = connection.call(lambda client: client.usage.utilization(request))
 
     def print_text() -> None:
-        output.console().print(usage_table(response))
+        output.print_table(usage_table(response))
         output.print_line(format_summary(response))
 
     connection.show(response, print_text)

@@ -330,7 +330,7 @@ def _table(
     if rows := list(rows):
         if title:
             output.print_line("")
-        output.console().print(output.table(title, columns, rows))
+        output.print_table(output.table(title, columns, rows))
     elif empty:
         output.print_line(empty)
 

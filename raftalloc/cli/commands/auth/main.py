@@ -123,7 +123,7 @@ def _print_access(response: pb.ListAccessResponse) -> None:
 def _print_limits(limits: Iterable[pb.PrincipalLimits]) -> None:
     columns = ("principal", *(name.replace("_", " ") for name in LIMITS))
     rows = ((each.principal, *(str(getattr(each, n) or "-") for n in LIMITS)) for each in limits)
-    output.console().print(output.table("limits", columns, rows))
+    output.print_table(output.table("limits", columns, rows))
 
 
 @app.command("whoami")
@@ -146,7 +146,7 @@ def _print_identity(response: pb.WhoAmIResponse) -> None:
         for each in response.grants
     )
     columns = ("role", "scope", "max priority", "source", "permissions")
-    output.console().print(output.table("roles", columns, rows))
+    output.print_table(output.table("roles", columns, rows))
     if response.HasField("limits"):
         _print_limits([response.limits])
 

@@ -28,7 +28,7 @@ def list_roles(connection: Connection) -> None:
         (each.name, "built-in" if each.built_in else "custom", ", ".join(each.permissions))
         for each in roles
     )
-    output.console().print(output.table("roles", ("role", "type", "permissions"), rows))
+    output.print_table(output.table("roles", ("role", "type", "permissions"), rows))
 
 
 @app.command("set")

@@ -89,7 +89,7 @@ def list_tokens(
         for each in tokens
     )
     columns = ("id", "principal", "expires", "description")
-    output.console().print(output.table("tokens", columns, rows))
+    output.print_table(output.table("tokens", columns, rows))
 
 
 @app.command("revoke")

@@ -133,7 +133,7 @@ def _print_members(response: admin_pb2.ListReplicasResponse) -> None:
         for replica in response.members
     )
     columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "LAST CONTACT")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
     for replica in response.members:
         if replica.stranger:
             warning = f"{replica.replica_id} has an unrecognized data directory and does not count towards the quorum"

@@ -16,7 +16,6 @@ from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
 from raftalloc.client.rpc.channels import Untrusted, WrongName
 from raftalloc.core.model.restores import BLIND_JUMP
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.errors import (
     Forbidden,
     OutcomeUnknown,
@@ -29,8 +28,7 @@ from raftalloc.security.expiry import describe_expiry, system_time_s
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from rich.table import Table
-
+    from raftalloc.cli.table import Table
     from raftalloc.client.client import Client
 
 STATUS_TIMEOUT_SECONDS = 5.0
@@ -371,6 +369,8 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
 
 def _print_lenient_bindings_warning(response: admin_pb2.StatusResponse) -> None:
     if count := response.lenient_bindings_count:
+        from raftalloc.core.model.rules import RULES_3
+
         first = "raise the rules, then " if response.rules_version < RULES_3 else ""
         output.print_line(
             f"warning: {output.pluralize(count, 'binding')} from before rules version 3 can book "
@@ -440,7 +440,7 @@ def print_replica_warnings(statuses: Statuses, *, has_leader: bool) -> None:
 
 
 def _print_status(statuses: Statuses, summary: Health) -> None:
-    output.console().print(replicas_table(statuses))
+    output.print_table(replicas_table(statuses))
     responses = _successful_responses(statuses)
     latest = _latest_status(responses)
     if latest is not None:

@@ -24,7 +24,8 @@ from raftalloc.cli.commands.cluster.status import (
     replicas_table,
 )
 from raftalloc.cli.commands.quota.main import quota_table
-from raftalloc.cli.commands.requests.allocation import State, allocation_table
+from raftalloc.cli.commands.requests.allocation import State
+from raftalloc.cli.commands.requests.tables import allocation_table
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.screen import fit_sections, fit_table, on_quit_key
 from raftalloc.errors import RaftallocError, Unavailable

@@ -325,7 +325,7 @@ def by_endpoint(cluster: LocalCluster, statuses: Statuses) -> Statuses:
 
 
 def _status_table(statuses: Statuses) -> Table:
-    table = replicas_table(statuses)
+    table = replicas_table(statuses).to_rich()
     table.caption = "Press Ctrl-C to stop the cluster"
     table.caption_justify = "left"
     return table

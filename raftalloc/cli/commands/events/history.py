@@ -127,7 +127,7 @@ def _print_table(response: events_pb2.HistoryResponse) -> None:
         )
         for row in response.rows
     )
-    output.console().print(output.table("", _TABLE_COLUMNS, rows))
+    output.print_table(output.table("", _TABLE_COLUMNS, rows))
     if response.to_ms:  # An older replica does not state the period.
         start = output.format_time(response.from_ms) if response.from_ms else "the beginning"
         coverage = "Complete."

@@ -9,7 +9,8 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.allocation import AllocationId, allocation_table
+from raftalloc.cli.commands.requests.allocation import AllocationId
+from raftalloc.cli.commands.requests.tables import allocation_table
 from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def migrate(
     response = connection.call(lambda client: client.allocator.migrate(request))
 
     def print_text() -> None:
-        output.console().print(allocation_table((response.allocation, response.replacement)))
+        output.print_table(allocation_table((response.allocation, response.replacement)))
         until = output.format_time(response.allocation.migrate_ms)
         note = f"ends {until}" if response.allocation.migrate_ms else "ends when released"
         output.print_line(f"{allocation_id} is migrating to {response.replacement.id}", note=note)

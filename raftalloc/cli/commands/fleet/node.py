@@ -19,9 +19,8 @@ from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from rich.table import Table
-
     from raftalloc.api.v1 import types_pb2
+    from raftalloc.cli.table import Table
     from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="Manage nodes and cluster-wide providers.")
@@ -61,7 +60,7 @@ def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit
     response = connection.call(call)
 
     def print_text() -> None:
-        output.console().print(_node_table(response.nodes))
+        output.print_table(_node_table(response.nodes))
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 
@@ -407,7 +406,7 @@ def _print_devices(node: fleet_pb2.Node) -> None:
         for number, (device, card) in enumerate(zip(node.devices, cards, strict=True))
     ]
     columns = ("DEVICE#", "CARD#", "MODEL", "USED#", "CUDA_VISIBLE_DEVICES")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
     for card in cards:
         if card.busy:
             output.print_line(f"card {card.index} is in use by a process without an allocation")

@@ -42,7 +42,7 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
         for setting, available, size, held in _levels(status)
     )
     columns = ("NAME", "SCOPE", "RATE", "AVAILABLE#", "HELD#", "WAITING#", "STATE")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
 
 
 def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
@@ -67,7 +67,7 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
     )
     columns = ("RATE", "EFFECTIVE#", "ALLOCATED#", "BURST#", "AVAILABLE#", "HELD#")
     if status.buckets:
-        output.console().print(output.table("", columns, rows))
+        output.print_table(output.table("", columns, rows))
     if limit.concurrency:
         output.print_line(f"concurrency: {status.in_flight} of {limit.concurrency} calls in flight")
     if limit.own_account:

@@ -32,7 +32,7 @@ def list_pools(connection: Connection) -> None:
 def show_list(connection: Connection, request: pools_pb2.ListPoolsRequest) -> None:
     """Fetch and print the pools."""
     response = connection.call(lambda client: client.pools.list_pools(request))
-    connection.show(response, lambda: output.console().print(tables.pool_table(response.pools)))
+    connection.show(response, lambda: output.print_table(tables.pool_table(response.pools)))
 
 
 @app.command("show")

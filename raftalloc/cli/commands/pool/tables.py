@@ -13,9 +13,8 @@ from raftalloc.cli.commands.events.main import summarize_event
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from rich.table import Table
-
     from raftalloc.api.v1 import pools_pb2, simulation_pb2
+    from raftalloc.cli.table import Table
 
 _NAMES_LISTED: Final = 50
 _DRY_RUN_EVENTS: Final = ("ReservationMoved", "Granted", "Ended", "Spared")
@@ -131,7 +130,7 @@ def print_misplaced(
         f"{output.pluralize(response.misplaced_count, 'misplaced allocation')}:",
         note=f"showing the first {shown}" if shown < response.misplaced_count else "",
     )
-    output.console().print(output.table("", ("ID#", "AGENT", "NODE", "STATUS", "ENDS"), rows))
+    output.print_table(output.table("", ("ID#", "AGENT", "NODE", "STATUS", "ENDS"), rows))
     if any(each.status == "KEPT" for each in response.misplaced):
         output.print_line("", note="to clear a node, run `pool move` on it with --running drain")
 
@@ -168,7 +167,7 @@ def _settings(pool: pools_pb2.Pool) -> list[tuple[str, str]]:
 
 
 def _print_fields(rows: Iterable[tuple[str, str]]) -> None:
-    output.console().print(output.table("", ("", ""), [row for row in rows if row[1]]))
+    output.print_table(output.table("", ("", ""), [row for row in rows if row[1]]))
 
 
 def _format_type(pool: pools_pb2.Pool) -> str:

@@ -33,7 +33,7 @@ from raftalloc.values.kinds import parse_kind
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rich.table import Table
+    from raftalloc.cli.table import Table
 
 app = typer.Typer(no_args_is_help=True, help="Manage quotas and budgets.")
 app.add_typer(rule.app, name="rule")
@@ -73,7 +73,7 @@ def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> 
     response = connection.call(lambda client: client.quotas.list_quotas(request))
 
     def print_text() -> None:
-        output.console().print(quota_table(response.quotas))
+        output.print_table(quota_table(response.quotas))
         tables.print_budgets(response.quotas)
 
     connection.show(response, print_text)
@@ -195,7 +195,7 @@ def _print_node_diff(
 ) -> None:
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
     rows = _diff_node(node, before)
-    connection.show(request, lambda: output.console().print(_diff_table(rows)))
+    connection.show(request, lambda: output.print_table(_diff_table(rows)))
 
 
 @app.command("tree")
@@ -207,7 +207,7 @@ def show_tree(connection: Connection) -> None:
     )
 
     def print_text() -> None:
-        output.console().print(tables.tree_table(response.quotas))
+        output.print_table(tables.tree_table(response.quotas))
         tables.print_budgets(response.quotas)
 
     connection.show(response, print_text)
@@ -281,7 +281,7 @@ def _plan_file_change(
 def _print_file_diff(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: DiffRows) -> None:
     """Print the diff, or the reason it is empty."""
     if rows:
-        output.console().print(_diff_table(rows))
+        output.print_table(_diff_table(rows))
     elif request.nodes:
         output.print_line(f"no changes: the quotas already match {file}")
     else:
@@ -437,7 +437,7 @@ def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
         for kind in quota.kinds
     ]
     if rows:
-        output.console().print(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
+        output.print_table(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
     for label, value in format_settings(quota.allowance):
         output.print_line(f"{label}: {value}")
     tables.print_budgets([quota])

@@ -88,7 +88,7 @@ def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
     """Print the adjustment rules of the quotas, if any."""
     rows = [row for quota in quotas for row in _rule_rows(quota)]
     if rows:
-        output.console().print(output.table("", _COLUMNS, rows))
+        output.print_table(output.table("", _COLUMNS, rows))
 
 
 def _rule_rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
@@ -173,7 +173,7 @@ def _print_trial(report: Mapping[str, Any]) -> None:
         for adjustment in with_rule["adjusted"]
     ]
     if rows:
-        output.console().print(output.table("", ("TIME", "CHANGE", "REASON"), rows))
+        output.print_table(output.table("", ("TIME", "CHANGE", "REASON"), rows))
     baseline = report["lived"]
     counterfactual = report["other"]
     kinds = dict.fromkeys((*without_rule["used"], *with_rule["used"]))
@@ -203,6 +203,6 @@ def _print_trial(report: Mapping[str, Any]) -> None:
         ),
         ("preempted in the fleet", str(baseline["preempted"]), str(counterfactual["preempted"])),
     ]
-    output.console().print(output.table("", ("", "WITHOUT RULE#", "WITH RULE#"), statistics))
+    output.print_table(output.table("", ("", "WITHOUT RULE#", "WITH RULE#"), statistics))
     for assumption in report["assumptions"]:
         output.print_line("", note=f"assumed: {assumption}")

@@ -17,7 +17,7 @@ from raftalloc.core.model.periods import format_unit_seconds
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from rich.table import Table
+    from raftalloc.cli.table import Table
 
     Kind = quotas_pb2.QuotaUsage.Kind
 
@@ -214,7 +214,7 @@ def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
     ]
     for columns, table_rows in ((_BUDGET_COLUMNS, rows), (_DELEGATION_COLUMNS, delegation_rows)):
         if table_rows:
-            output.console().print(output.table("", columns, table_rows))
+            output.print_table(output.table("", columns, table_rows))
     for quota in quotas:
         if hidden := quota.workflows_count - len(
             {each.workflow for each in quota.workflow_budgets}

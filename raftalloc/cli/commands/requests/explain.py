@@ -9,6 +9,7 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.at_option import AtOptions
+from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.core.model.periods import format_unit_seconds
@@ -137,11 +138,6 @@ def _is_pool_victim(decision: allocator_pb2.Decision) -> bool:
     return decision.event == "Preempting" and not (decision.preemptor_id or decision.quota)
 
 
-def describe_imposed_end(end_ms: int) -> str:
-    """Describe the end of an allocation that was requested without a duration."""
-    return f"ends at {output.format_time(end_ms)}, when a reservation needs its resources"
-
-
 def _describe_rule(rule: allocator_pb2.QuotaRule) -> str:
     """Describe whether an adjustment rule is active and when it next fires."""
     until = f" until {output.format_time(rule.until_ms)}" if rule.until_ms else ""
@@ -196,7 +192,7 @@ def _print_candidates(decision: allocator_pb2.Decision) -> None:
         if each.node_id
     ]
     columns = ("NODE", f"COST BY {decision.policy}#", "RULES BROKEN#", "LOAD AFTER", "MEASURED")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
 
 
 def _alternative_suffix(number: int) -> str:
@@ -272,7 +268,7 @@ def print_blockers(response: allocator_pb2.ExplainResponse) -> None:
             for blocker in response.blockers
         ]
         columns = ("BLOCKER", "SUBJECT", "KIND", "REQUESTED#", "AVAILABLE#", "")
-        output.console().print(output.table("", columns, rows))
+        output.print_table(output.table("", columns, rows))
 
 
 def _format_shortage(blocker: allocator_pb2.Blocker) -> list[str]:

@@ -282,7 +282,7 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
         "RESOURCES",
         *optional,
     )
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
     has_range = [row.request.estimate.likely.median_ms > 0 for row in response.rows]
     if any(has_range):
         output.print_line(f"likely: {RANGE_BASIS}")

@@ -11,13 +11,11 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.requests.allocation import allocation_table
-from raftalloc.cli.commands.requests.explain import describe_imposed_end, show_explanation
+from raftalloc.cli.commands.requests.tables import allocation_table, describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import name_holders
-from raftalloc.client.model.results import Refusal
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -63,6 +61,8 @@ def submit(
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")
     request = build_request(resources, options)
     if dry_run:
+        from raftalloc.cli.commands.requests.explain import show_explanation
+
         show_explanation(connection, allocator_pb2.ExplainRequest(request=request))
         return
     if key:
@@ -71,6 +71,8 @@ def submit(
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
         result = await client.allocator.allocate(request)
         if result.rejected.code == "NO_CAPACITY":
+            from raftalloc.client.model.results import Refusal
+
             refusal = await name_holders(client, Refusal.of(result.rejected))
             result.rejected.message = refusal.message
         queued = queued_part(result)
@@ -178,7 +180,7 @@ async def _fetch_grants(
 
 def _print_result(result: allocator_pb2.AllocateResponse) -> None:
     if result.granted.allocations:
-        output.console().print(allocation_table(result.granted.allocations))
+        output.print_table(allocation_table(result.granted.allocations))
         first = result.granted.allocations[0]
         if result.granted.imposed_end_ms:
             output.print_line("", note=describe_imposed_end(result.granted.imposed_end_ms))

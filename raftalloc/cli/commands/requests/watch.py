@@ -12,7 +12,7 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.events.main import show_event
-from raftalloc.cli.commands.requests.allocation import allocation_table
+from raftalloc.cli.commands.requests.tables import allocation_table
 from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def watch(
             for watched_id in ids
         ]
         if not connection.as_json:
-            output.console().print(allocation_table(allocations))
+            output.print_table(allocation_table(allocations))
         tracker = WatchTracker(allocations, until)
         if tracker.remaining:
             async with contextlib.aclosing(client.events.watch(request)) as responses:

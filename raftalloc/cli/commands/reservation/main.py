@@ -40,9 +40,7 @@ def list_reservations(
 def show_list(connection: Connection, request: reservations_pb2.ListReservationsRequest) -> None:
     """Fetch and print the reservations."""
     response = connection.call(lambda client: client.reservations.list(request))
-    connection.show(
-        response, lambda: output.console().print(reservation_table(response.reservations))
-    )
+    connection.show(response, lambda: output.print_table(reservation_table(response.reservations)))
 
 
 @app.command("show")

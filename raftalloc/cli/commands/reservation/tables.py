@@ -14,9 +14,8 @@ from raftalloc.core.model.events import AWAITING_CAPACITY, AWAITING_NODE
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rich.table import Table
-
     from raftalloc.api.v1.reservations_pb2 import ReservationTemplate
+    from raftalloc.cli.table import Table
 
 HORIZON: Final = "14 days ahead, at most 32 occurrences and at least the next"
 _NODES_LISTED: Final = 3

@@ -204,7 +204,7 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
         for path, certificate in certificates
     ]
     columns = ("file", "subject", "addresses", "expires", "remaining", "serial")
-    table = output.table(str(authority.directory), columns, rows)
+    table = output.table(str(authority.directory), columns, rows).to_rich()
     table.columns[-1].no_wrap = True  # A serial number must stay in one piece to be copied.
     output.console().print(table)
 

@@ -97,7 +97,7 @@ def status(
         )
     else:
         rows = [(use.name, _describe(use)) for use in uses]
-        output.console().print(output.table("", ("DATA", "KEYS"), rows))
+        output.print_table(output.table("", ("DATA", "KEYS"), rows))
         for key, names in users.items():
             unused = "unused" if is_complete else "use unknown"
             use = f"used by {', '.join(names)}" if names else unused

@@ -105,4 +105,4 @@ def _print_table(
         f"cooldown {format_duration(report['cooldown_s'] * 1000)}"
     )
     columns = ("", *(f"{name}#" for name in report["runs"]))
-    output.console().print(output.table(title, columns, rows))
+    output.print_table(output.table(title, columns, rows))

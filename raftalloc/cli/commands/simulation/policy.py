@@ -186,7 +186,7 @@ def _print_comparison(report: Mapping[str, Any]) -> None:
             baseline["fairness"]["dominant_share"], counterfactual["fairness"]["dominant_share"]
         ),
     ]
-    output.console().print(output.table("", ("", "BASELINE#", "SIMULATED#"), rows))
+    output.print_table(output.table("", ("", "BASELINE#", "SIMULATED#"), rows))
     for assumption in report["assumptions"]:
         output.print_line("", note=f"assumed: {assumption}")
 

@@ -632,7 +632,7 @@ def _print_comparison(report: Mapping[str, Any]) -> None:
     ]
     title = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in report.items()
                      if name not in ("rows", "interrupted"))  # fmt: skip
-    output.console().print(output.table(title, columns, table_rows))
+    output.print_table(output.table(title, columns, table_rows))
 
 
 def _format_waits(waits: Mapping[str, float] | None) -> str:
@@ -700,5 +700,5 @@ def run_protocol(
     ]
     title = f"GPUs allocated, percent; {seeds} seeds"
     columns = ("", "policy", "mean#", "min#", "max#")
-    output.console().print(output.table(title, columns, table_rows))
+    output.print_table(output.table(title, columns, table_rows))
     output.print_line(f"The published figures apply only to {PUBLISHED_FOR}.")

@@ -37,8 +37,9 @@ from raftalloc.cli.commands.pool.options import MoveOptions, PoolName, PoolOptio
 from raftalloc.cli.commands.pool.tables import print_move_effects
 from raftalloc.cli.commands.quota import options
 from raftalloc.cli.commands.quota.options import QuotaOptions
-from raftalloc.cli.commands.requests.explain import describe_imposed_end, print_blockers
+from raftalloc.cli.commands.requests.explain import print_blockers
 from raftalloc.cli.commands.requests.queue import QueueOptions
+from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.commands.reservation.options import ReservationOptions
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
 from raftalloc.cli.option_groups import (
@@ -178,7 +179,7 @@ def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfRespo
             )
             for change in response.queue
         ]
-        output.console().print(output.table("", ("REQUEST#", "AGENT", "POSITION#", "AFTER#"), rows))
+        output.print_table(output.table("", ("REQUEST#", "AGENT", "POSITION#", "AFTER#"), rows))
 
 
 def describe_outcome(outcome: simulation_pb2.WhatIfOutcome) -> str:
@@ -254,7 +255,7 @@ def _print_usage(
             )
         )
     columns = ("KIND", "USED#", "AFTER#", "CHANGE#", "CAPACITY#", "UNIT")
-    output.console().print(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows))
     output.print_line(
         f"{before.active_allocations} -> {after.active_allocations} live,"
         f" {before.waiting_requests} -> {after.waiting_requests} waiting,"

@@ -1,0 +1,113 @@
+"""Text output of allocations and pending requests."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import types_pb2
+from raftalloc.cli import output
+from raftalloc.cli.commands.requests.cards import CardNames, format_cards
+from raftalloc.cli.job.labels import job_columns
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.cli.table import Table
+
+
+def allocation_table(
+    allocations: Sequence[types_pb2.Allocation], cards: CardNames | None = None
+) -> Table:
+    """Build a table with one row per allocation or pending request."""
+    optional = job_columns(allocations)
+    if cards is not None and any(allocation.devices for allocation in allocations):
+        optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
+    rows = (
+        (
+            str(allocation.id),
+            format_state(allocation),
+            allocation.agent_id,
+            allocation.workflow_id or "-",
+            format_priority(allocation),
+            output.format_amounts(allocation.resources),
+            format_placement(allocation),
+            str(allocation.fencing_token or "-"),
+            output.format_time(
+                allocation.expires_ms or allocation.ends_ms or allocation.deadline_ms
+            ),
+            *(cells[number] for cells in optional.values()),
+        )
+        for number, allocation in enumerate(allocations)
+    )
+    columns = (
+        "ID#",
+        "STATE",
+        "AGENT",
+        "WORKFLOW",
+        "PRIORITY",
+        "RESOURCES",
+        "WHERE",
+        "TOKEN#",
+        "UNTIL",
+        *optional,
+    )
+    return output.table("", columns, rows)
+
+
+def print_allocation(allocation: types_pb2.Allocation) -> None:
+    """Print the details of one allocation, omitting empty fields."""
+    kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
+    rows = [
+        (kind, str(allocation.id)),
+        ("state", format_state(allocation)),
+        ("agent", f"{allocation.agent_id} (type {allocation.agent_type})"),
+        ("workflow", allocation.workflow_id),
+        ("labels", " ".join(f"{key}={value}" for key, value in sorted(allocation.labels.items()))),
+        ("priority", format_priority(allocation)),
+        ("resources", output.format_amounts(allocation.resources)),
+        ("where", format_placement(allocation)),
+        ("devices", " ".join(str(number) for number in allocation.devices)),
+        ("fencing token", str(allocation.fencing_token or "")),
+        ("waiting since", output.format_time(allocation.queued_ms)),
+        ("members waiting", str(allocation.waiting_count or "")),
+        ("wait deadline", output.format_time(allocation.deadline_ms)),
+        ("granted", output.format_time(allocation.granted_ms)),
+        ("lease until", output.format_time(allocation.expires_ms)),
+        ("ends", output.format_time(allocation.ends_ms)),
+        ("ended", output.format_time(allocation.ended_ms)),
+        ("ended by", allocation.terminated_by),
+        ("reason given", allocation.termination_reason),
+        ("reservation", str(allocation.reservation_id or "")),
+        ("migrates to", str(allocation.replacement_id or "")),
+        ("migration ends", output.format_time(allocation.migrate_ms)),
+        ("replaces", str(allocation.replaces_id or "")),
+        ("index", str(allocation.index or "")),
+    ]
+    shown = [(name, value) for name, value in rows if value not in ("", "-")]
+    output.print_table(output.table("", ("", ""), shown))
+
+
+def format_state(allocation: types_pb2.Allocation) -> str:
+    """Format the state with its queue position or end reason: `WAITING 3`, `ENDED RELEASED`."""
+    name = output.enum_name(types_pb2.Allocation.State.Name(allocation.state))
+    if allocation.state == types_pb2.Allocation.STATE_WAITING:
+        return f"{name} {allocation.position}"
+    if allocation.state == types_pb2.Allocation.STATE_ENDED:
+        return f"{name} {allocation.end_reason}"
+    return name
+
+
+def format_priority(allocation: types_pb2.Allocation) -> str:
+    """Return the priority name, such as `HIGH`."""
+    return output.enum_name(types_pb2.Priority.Name(allocation.priority))
+
+
+def format_placement(allocation: types_pb2.Allocation) -> str:
+    """Format the node and providers that supply an allocation."""
+    providers = sorted(set(allocation.suppliers.values()) - {allocation.node_id})
+    return " + ".join([name for name in (allocation.node_id, *providers) if name]) or "-"
+
+
+def describe_imposed_end(end_ms: int) -> str:
+    """Describe the end of an allocation that was requested without a duration."""
+    return f"ends at {output.format_time(end_ms)}, when a reservation needs its resources"

@@ -1,0 +1,64 @@
+"""Convert ordinary command-line values without Typer's validators.
+
+Typer validates with pydantic, whose import takes a quarter of a short command's time. Every unusual
+or invalid value still goes to Typer, so the results and the error messages are Typer's.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from contextlib import suppress
+from functools import partial
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from typer.models import ParameterInfo
+
+_NUMBERS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")}
+
+
+def add_shortcuts(command: Any) -> None:
+    """Make a Click command try `_convert` before Typer's own conversion."""
+    declared = inspect.signature(command.callback).parameters if command.callback else {}
+    for parameter in command.params:
+        annotation = declared[parameter.name].annotation
+        if get_origin(annotation) is Annotated and parameter.callback is None:
+            parameter.process_value = partial(
+                _process_value, parameter, annotation, parameter.process_value
+            )
+
+
+def _process_value(
+    parameter: Any, annotation: Any, validate: Callable[[Any, Any], Any], context: Any, value: Any
+) -> Any:
+    kind, info, *constraints = get_args(annotation)
+    if not (constraints or (parameter.required and parameter.value_is_missing(value))):
+        with suppress(ValueError):
+            return _convert(value, kind, info)
+    return validate(context, value)
+
+
+def _convert(value: Any, kind: Any, info: ParameterInfo) -> Any:
+    """Return the converted value. Raises ValueError to leave it to Typer."""
+    if get_origin(kind) in (Union, UnionType):
+        kind = get_args(kind)[0]
+    is_list = get_origin(kind) is list
+    if value is None:
+        return () if is_list else None
+    if is_list and isinstance(value, list | tuple):
+        return [_convert(item, get_args(kind)[0], info) for item in value]
+    if info.parser and not is_list:
+        return info.parser(value)
+    if kind is bool and isinstance(value, bool):
+        return value
+    if kind is str and isinstance(value, str | int) and str(value).isascii():
+        return str(value)
+    if kind in _NUMBERS and _NUMBERS[kind].fullmatch(str(value)):
+        number = kind(value)
+        if (info.min is None or number >= info.min) and (info.max is None or number <= info.max):
+            return number
+    raise ValueError("not a plain value")
