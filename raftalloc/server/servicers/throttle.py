@@ -202,35 +202,15 @@ class ThrottleServicer(ThrottleReads):
         )
 
     async def Acquire(self, request: pb.AcquireRequest, call: Call) -> pb.AcquireResponse:
-        """Wait on the caller's behalf. If it disconnects, its place in line lapses."""
+        """Request a permit, and retry on the caller's behalf for up to `wait_ms`.
+
+        If the caller disconnects, its place in the queue lapses.
+        """
         command = self._fit_rules(requests.parse_acquire(request, self._rng.token(12).hex()))
         command = replace(command, caller=self._match(command.caller, request.caller, call))
-        wait_seconds = request.wait_ms / 1000
-        if call.timeout_seconds is not None:
-            wait_seconds = min(wait_seconds, call.timeout_seconds - _REPLY_SECONDS)
-        deadline = self._clock.monotonic() + wait_seconds
-        # A caller whose wait is cut short keeps its place for its next call.
-        is_last = not command.wait
-        is_cut_short = wait_seconds < request.wait_ms / 1000
-        give_up_at = deadline - wait_seconds + request.wait_ms / 1000
-        while True:
-            throttled, index = await self._attempt(command, call)
-            name = provider_name(self._engine.state, command.caller, command.permit_id)
-            if (
-                throttled is None
-                or throttled.reason == BILLING
-                or is_last
-                or throttled.earliest_ms > command.timeout_ms
-            ):
-                break
-            is_last = await self._pause((name, command.permit_id), throttled, deadline, call)
-            left_ms = max(1, int((give_up_at - self._clock.monotonic()) * 1000))
-            command = replace(
-                command,
-                wait=is_cut_short or not is_last,
-                timeout_ms=left_ms if command.sleep else 0,
-            )
+        throttled, index = await self._attempt_until_done(command, request.wait_ms / 1000, call)
         state = self._engine.state
+        name = provider_name(state, command.caller, command.permit_id)
         return pb.AcquireResponse(
             granted=throttled is None,
             permit_id="" if throttled else command.permit_id,
@@ -252,7 +232,34 @@ class ThrottleServicer(ThrottleReads):
             outcome = await self._writer.execute(command, _NO_KEY, call)
         return pb.SettleResponse(settled=bool(outcome.count), index=outcome.index)
 
+    async def _attempt_until_done(
+        self, command: AcquirePermit, wait_seconds: float, call: Call
+    ) -> tuple[Throttled | None, int]:
+        """Repeat `_attempt` until it is granted, waiting is futile, or the time is up.
+
+        The call's own deadline may come before `wait_seconds` have passed. The caller then keeps its
+        place in the queue for its next call. Otherwise, the last attempt gives up the place.
+        """
+        now = self._clock.monotonic()
+        give_up_at = now + wait_seconds
+        reply_at = give_up_at
+        if call.timeout_seconds is not None:
+            reply_at = min(reply_at, now + call.timeout_seconds - _REPLY_SECONDS)
+        will_call_again = reply_at < give_up_at
+        is_last_attempt = not command.wait
+        while True:
+            throttled, index = await self._attempt(command, call)
+            if throttled is None or is_last_attempt or _is_waiting_futile(throttled, command):
+                return throttled, index
+            name = provider_name(self._engine.state, command.caller, command.permit_id)
+            sleeper = name, command.permit_id
+            is_last_attempt = await self._pause(sleeper, throttled, reply_at, call)
+            keeps_place = will_call_again or not is_last_attempt
+            left_ms = max(1, int((give_up_at - self._clock.monotonic()) * 1000))
+            command = replace(command, wait=keeps_place, timeout_ms=left_ms if command.sleep else 0)
+
     async def _attempt(self, command: AcquirePermit, call: Call) -> tuple[Throttled | None, int]:
+        """Return the reason for throttling, or None for a grant, and the decision's log index."""
         state = self._engine.state
         throttled = retries.repeat_acquire(state, command, call.principal, self._now_ms())
         if throttled and self._room.is_open:
@@ -283,3 +290,8 @@ class ThrottleServicer(ThrottleReads):
         if isinstance(route, Route) and route.provider.counts_running(route.scopes):
             problem = f"is required, because {route.provider.name} has a concurrency limit"
             raise InvalidRequest("running", problem, "upgrade the client to 0.3.0 or later")
+
+
+def _is_waiting_futile(throttled: Throttled, command: AcquirePermit) -> bool:
+    """Return whether the provider's account is blocked, or the shortest wait exceeds the timeout."""
+    return throttled.reason == BILLING or throttled.earliest_ms > command.timeout_ms
