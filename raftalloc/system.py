@@ -18,7 +18,7 @@ import time
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import UNSYNCED_BYTES_MAX, TcpState
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from raftalloc.ports import StreamHandler
 
     _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+Result = TypeVar("Result")
 
 READ_BUFFER_BYTES: Final = 256 << 10
 WRITE_BUFFER_BYTES: Final = 256 << 10
@@ -57,6 +59,7 @@ _FRAME_HEADER: Final = struct.Struct(">I")
 _ZERO_FILL_BYTES: Final = 1 << 20
 _CHILD_BUFFER_BYTES: Final = 1 << 20
 _PACKAGE_ROOT: Final = str(Path(__file__).resolve().parent.parent)
+_running_children: Final[dict[int, subprocess.Popen[Any]]] = {}
 
 
 class SystemClock:
@@ -197,6 +200,15 @@ def open_with_retry(path: str, flags: int, mode: int = 0) -> int:
                 raise
         time.sleep(_OPEN_RETRY_SECONDS)
     return os.open(path, flags | os.O_CLOEXEC, mode)
+
+
+def is_same_file(path: str, opened: os.stat_result) -> bool:
+    """Return whether `path` still names an open file, which has not been deleted, moved or replaced."""
+    try:
+        return os.path.samestat(os.stat(path), opened)
+    except OSError as error:
+        # Other errors, such as a change of permissions, do not show that the file is gone.
+        return error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 
 
 def sync_file(descriptor: int) -> None:
@@ -373,17 +385,23 @@ class _Resolver:
         """Return the host's addresses. Raises `OSError`."""
         lookup = self._lookups.get(host)
         if lookup is None or lookup.done():
-            lookup = self._lookups[host] = Future()
-            lookup.set_running_or_notify_cancel()
-            threading.Thread(target=_look_up, args=(host, lookup), name="dns", daemon=True).start()
+            lookup = self._lookups[host] = start_thread("dns", partial(_resolve_blocking, host))
         return await asyncio.wrap_future(lookup)
 
 
-def _look_up(host: str, result: Future[list[str]]) -> None:
-    try:
-        result.set_result(_resolve_blocking(host))
-    except OSError as error:
-        result.set_exception(error)
+def start_thread(name: str, function: Callable[[], Result]) -> Future[Result]:
+    """Call a function that may hang, on a thread that does not delay exit as an executor's would."""
+    result: Future[Result] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            result.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return result
 
 
 def _resolve_blocking(host: str) -> list[str]:
@@ -513,11 +531,9 @@ class SystemChild:
         self._process = process
         _, self._input = stdin
         self._output, self._output_socket = stdout
-        self._exit: Future[int] = Future()
-        self._exit.set_running_or_notify_cancel()
-        threading.Thread(
-            target=lambda: self._exit.set_result(process.wait()), name="reaper", daemon=True
-        ).start()
+        _running_children[process.pid] = process
+        self._exit = start_thread("reaper", process.wait)
+        self._exit.add_done_callback(lambda _: _running_children.pop(process.pid, None))
 
     @classmethod
     async def start(cls, launch: Callable[..., subprocess.Popen[Any]]) -> SystemChild:
@@ -579,6 +595,12 @@ class SystemChild:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+
+def kill_children() -> None:
+    """Send SIGKILL to every running `SystemChild`. Thread-safe."""
+    for process in list(_running_children.values()):
+        process.kill()
 
 
 class SystemSpawn:

@@ -3,7 +3,8 @@
     raftallocd --config cluster.toml --replica n1
 
 Logs go to stderr. SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits
-immediately. The data directory is safe against SIGKILL.
+immediately. A shutdown that a hung disk blocks ends with code 70, 12 s after `timeouts.shutdown_ms`.
+The data directory is safe against SIGKILL.
 
 If DNS does not respond at startup, the replica waits. A name that does not exist gives exit code
 78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78. If the
@@ -18,10 +19,10 @@ import asyncio
 import gc
 import os
 import resource
-import signal
 import socket
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import uvloop
@@ -30,6 +31,7 @@ from raftalloc.config import load_config
 from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import keep_freed_memory, pace_garbage_collection, refreeze_gc
+from raftalloc.server.stop_signals import StopSignals
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
 from raftalloc.server.transport.eviction import Evictor
 from raftalloc.server.transport.grpc_server import GrpcServer
@@ -99,8 +101,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         configure(config.logging.level, config.logging.format, replica.replica_id)
         keep_freed_memory()
         pace_garbage_collection()
-        with _detect_dns_outage(replica):
-            uvloop.run(serve(config, replica, os.path.abspath(directory), system_ports()))
+        signals = StopSignals(config.timeouts.shutdown_ms / 1000, EXIT_SOFTWARE)
+        with _detect_dns_outage(replica), closing(signals):
+            uvloop.run(serve(config, replica, os.path.abspath(directory), system_ports(), signals))
     except ConfigError as error:
         return _report_error(str(error), EXIT_CONFIG)
     except socket.gaierror as error:
@@ -114,11 +117,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-async def serve(config: Config, replica: Replica, directory: str, ports: Ports) -> None:
+async def serve(
+    config: Config, replica: Replica, directory: str, ports: Ports, signals: StopSignals
+) -> None:
     """Serve until SIGTERM or SIGINT. Raises ConfigError or DataDirectoryError."""
-    merge_grpc_wakeups(asyncio.get_running_loop())
+    loop = asyncio.get_running_loop()
+    merge_grpc_wakeups(loop)
     stop = asyncio.Event()
-    _install_signal_handlers(stop)
+    signals.install(partial(loop.call_soon_threadsafe, stop.set))
     if not await _wait_for_dns(config, replica, stop):
         return
     connections_max = raise_descriptor_limit()
@@ -248,19 +254,6 @@ async def _shut_down(
     await http_server.close()
     await running.close()
     log.info("replica is down")
-
-
-def _install_signal_handlers(stop: asyncio.Event) -> None:
-    """Set `stop` on the first signal and exit immediately on the second."""
-
-    def handle_signal(number: signal.Signals) -> None:
-        if stop.is_set():
-            os._exit(128 + number)
-        stop.set()
-
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, handle_signal, number)
 
 
 def _exit_on_fatal(error: BaseException) -> None:

@@ -2,7 +2,8 @@
 
 The disk is low when its free space is below a reserve: what the replica needs in order to keep
 serving releases and renewals. The reserve follows the replica's data rather than the disk's size, so
-a large disk that is nearly full of other files is not low while gigabytes remain.
+a large disk that is nearly full of other files is not low while gigabytes remain. Inodes have a
+reserve too, since no file can be created without one.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ MARGIN_BYTES_MAX: Final = 1 << 30
 MARGIN_STORE_SHARE: Final = 1 / 8
 MARGIN_DISK_SHARE_MAX: Final = 1 / 4
 """A small disk gets a smaller margin, or it would always be low."""
+RESERVE_INODES: Final = 256
+"""For the files of snapshots, log segments and RocksDB's flushes and compactions."""
 RESUME_RATIO: Final = 1.25
 """A low disk recovers at this multiple of the reserve, so that it does not flap."""
 _FULL_DISK_TEXTS: Final = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
@@ -27,14 +30,35 @@ _FULL_DISK_TEXTS: Final = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 
 @dataclass(frozen=True, slots=True)
 class DiskSpace:
-    """A measurement. The disk is low while less than `needed_bytes` is free."""
+    """A measurement. The disk is low while fewer bytes or inodes are free than needed."""
 
     free_bytes: int = 0
     needed_bytes: int = 0
+    free_inodes: int = 0
+    needed_inodes: int = 0
 
     @property
     def is_low(self) -> bool:
-        return self.free_bytes < self.needed_bytes
+        return bool(self.problem)
+
+    @property
+    def problem(self) -> str:
+        """Describe the shortage, or return "" if there is none."""
+        if self.free_bytes < self.needed_bytes:
+            free_mib, needed_mib = self.free_bytes >> 20, -(-self.needed_bytes >> 20)
+            return f"disk space is low: {free_mib} MiB is free, and new work needs {needed_mib} MiB"
+        if self.free_inodes < self.needed_inodes:
+            return (
+                f"disk space is low: {self.free_inodes} inodes are free, "
+                f"and new work needs {self.needed_inodes}"
+            )
+        return ""
+
+    @property
+    def has_room_for_snapshot(self) -> bool:
+        return (
+            self.free_bytes > self.needed_bytes // 2 and self.free_inodes >= self.needed_inodes // 2
+        )
 
 
 def reserve_bytes(
@@ -62,6 +86,7 @@ class DiskSpaceMeter:
         """Update and return `latest`. It stays as it is if the file system gives no answer."""
         try:
             usage = shutil.disk_usage(self._raft_path)
+            inodes = os.statvfs(self._raft_path)
             newest_segment = max(self._raft_path.glob("*.wal"), default=None)
             current_bytes = newest_segment.stat().st_size if newest_segment else 0
         except OSError:
@@ -75,9 +100,15 @@ class DiskSpaceMeter:
             # Segments are allocated whole, each twice as large as the last.
             next_segment_bytes=min(2 * current_bytes, self._segment_bytes),
         )
-        if self.latest.is_low:
-            needed = int(needed * RESUME_RATIO)
-        self.latest = DiskSpace(usage.free, needed)
+        # A file system without a limit on inodes reports a total of 0.
+        needed_inodes = min(RESERVE_INODES, inodes.f_files * MARGIN_DISK_SHARE_MAX)
+        ratio = RESUME_RATIO if self.latest.is_low else 1
+        self.latest = DiskSpace(
+            free_bytes=usage.free,
+            needed_bytes=int(needed * ratio),
+            free_inodes=max(inodes.f_favail, 0),
+            needed_inodes=int(needed_inodes * ratio),
+        )
         return self.latest
 
 

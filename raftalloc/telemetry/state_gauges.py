@@ -431,7 +431,7 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
                 "Free space on the file system that holds the data directory."
             ),
             "raftalloc_disk_needed_bytes": "The free space below which the disk counts as low.",
-            "raftalloc_disk_low": "1 while this replica's disk is low on space.",
+            "raftalloc_disk_low": "1 while this replica's disk is low on space or inodes.",
             "raftalloc_disk_refusing_work": (
                 "1 while this replica leads and refuses new work for lack of disk space."
             ),

@@ -3,6 +3,7 @@
 import errno
 import io
 import logging
+import threading
 from dataclasses import replace
 
 import msgpack
@@ -16,6 +17,7 @@ from raftalloc.audit.verification import verify_export
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import SetQuota
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
+from raftalloc.service.fsm import archiver
 from raftalloc.service.reads.audit import AuditTrail
 from raftalloc.service.reads.audit_blocks import BlockSource
 from tests.audit.support import FastClock, issuer_of, open_log, recompute_chain
@@ -91,6 +93,34 @@ def test_unwritable_directory_blocks_retention_until_it_recovers(
     with caplog.at_level(logging.WARNING):
         run(scenario())
     assert caplog.text.count("retention deletes nothing") == 1
+
+
+def test_hung_directory_is_reported_until_it_responds(run, tmp_path, monkeypatch, caplog):
+    responds = threading.Event()
+    sync_threads = []
+
+    def hang(_descriptor):
+        sync_threads.append(threading.current_thread())
+        responds.wait()
+
+    monkeypatch.setattr(system, "sync_file", hang)
+    monkeypatch.setattr(archiver, "STALL_SECONDS", 0.05)
+
+    async def scenario():
+        async with open_log(archive=Archive(tmp_path)) as log:
+            log.add(SetQuota("team", "", ()))
+            await log.engine.snapshot()
+            try:
+                await until(lambda: sync_threads and log.archiver.problem)
+                assert log.passes[-1] == (0, True)
+                assert "the archive is not responding" in caplog.text
+                assert sync_threads[0].daemon  # It cannot delay the exit.
+            finally:
+                responds.set()
+            await until(lambda: log.passes[-1] == (log.engine.index, False))
+
+    with caplog.at_level(logging.WARNING):
+        run(scenario())
 
 
 def test_lost_file_is_written_again_while_the_store_has_its_events(run, tmp_path):

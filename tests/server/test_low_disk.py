@@ -1,6 +1,7 @@
 """Low disk space refuses new work, and nothing else, until space returns."""
 
 import asyncio
+import os
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -50,11 +51,24 @@ async def wait_for_status(client, condition, endpoint=""):
 
 
 def test_large_disk_is_low_only_when_little_remains_and_recovers_later(tmp_path, free_mib):
+    (tmp_path / "raft").mkdir()
     meter = DiskSpaceMeter(str(tmp_path / "raft"), 64 * MIB)
     observed = []
     for free_mib[tmp_path.name] in (500, 130, 120, 130, 170):
         observed.append(meter.measure(store_bytes=MIB, snapshot_bytes=0).is_low)
     assert observed == [False, False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "is_low"),
+    [(10**6, 300, False), (10**6, 200, True), (10**6, 0, True), (100, 30, False), (0, 0, False)],
+)
+def test_disk_is_low_when_few_inodes_remain(tmp_path, free_mib, monkeypatch, total, free, is_low):
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_files=total, f_favail=free))
+    space = DiskSpaceMeter(str(tmp_path), 64 * MIB).measure(store_bytes=MIB, snapshot_bytes=0)
+    assert space.is_low == is_low
+    assert ("inodes" in space.problem) == is_low
+    assert space.has_room_for_snapshot == (free > 0 or total == 0)
 
 
 @pytest.mark.slow

@@ -91,6 +91,37 @@ def test_daemon_serves_and_exits_cleanly_on_a_signal(tmp_path, free_ports, numbe
     assert "Traceback" not in log
 
 
+BLOCK_EVENT_LOOP = """
+import sys, threading
+from raftalloc.server import main, stop_signals
+
+async def hang(*_):
+    print("blocked", flush=True)
+    threading.Event().wait()
+
+main._publish_readiness = hang
+stop_signals.CLOSE_SECONDS_MAX = 0.1
+sys.exit(main.main())
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_sigterm_ends_a_daemon_whose_event_loop_is_blocked(tmp_path, free_ports):
+    config = write_config(tmp_path, free_ports(3))
+    config.write_text(config.read_text() + "[timeouts]\nshutdown_ms = 0\n")
+    command = [sys.executable, "-c", BLOCK_EVENT_LOOP, "--config", config, "--replica", "n1"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline() == b"blocked\n"
+            process.terminate()
+            _, log = process.communicate(timeout=START_SECONDS)
+        finally:
+            process.kill()
+    assert process.returncode == EXIT_SOFTWARE
+    assert b"shutdown has not finished" in log
+
+
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path, run, free_ports):

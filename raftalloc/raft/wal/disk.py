@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import threading
 from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
 
-from raftalloc.system import SystemDisk, open_with_retry, preallocate, sync_data, sync_directory
+from raftalloc.system import (
+    SystemDisk,
+    is_same_file,
+    open_with_retry,
+    preallocate,
+    sync_data,
+    sync_directory,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,8 +31,10 @@ Item = TypeVar("Item")
 class SystemLogFile:
     """A `LogFile` that owns a file descriptor."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, path: str) -> None:
+        self.path = path
         self._descriptor = descriptor
+        self._opened = os.fstat(descriptor)
 
     def size(self) -> int:
         """Return the size in bytes, including preallocated space."""
@@ -51,6 +62,9 @@ class SystemLogFile:
     def sync(self) -> None:
         """Make the written data durable. This releases the GIL."""
         sync_data(self._descriptor)
+        # Writes to a deleted file succeed, but no restart would find them.
+        if not is_same_file(self.path, self._opened):
+            raise FileNotFoundError(errno.ENOENT, "it was deleted, moved or replaced", self.path)
 
     def close(self) -> None:
         """Close without syncing. Idempotent."""
@@ -95,6 +109,7 @@ class SystemLogDisk:
 
     def __init__(self) -> None:
         self._files = SystemDisk()
+        self._created: WeakValueDictionary[str, SystemLogFile] = WeakValueDictionary()
         self._thread: threading.Thread | None = None
         self._jobs: _PipeQueue[_Job | threading.Event | None]
         self._completions: _PipeQueue[Callable[[], None]]
@@ -116,16 +131,19 @@ class SystemLogDisk:
         except BaseException:
             os.close(descriptor)
             raise
-        return SystemLogFile(descriptor)
+        file = self._created[path] = SystemLogFile(descriptor, path)
+        return file
 
     def open(self, path: str, *, writable: bool) -> SystemLogFile:
         """Open an existing file."""
         flags = os.O_RDWR if writable else os.O_RDONLY
-        return SystemLogFile(os.open(path, flags | os.O_CLOEXEC))
+        return SystemLogFile(os.open(path, flags | os.O_CLOEXEC), path)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file atomically."""
+        """Rename a file atomically. A file from `create` stays usable."""
         Path(old).replace(new)
+        if (file := self._created.pop(old, None)) is not None:
+            file.path = new
 
     def remove(self, path: str) -> None:
         """Unlink a file."""

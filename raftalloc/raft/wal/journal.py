@@ -41,6 +41,10 @@ LOCK: Final = "lock"
 BATCH_ENTRIES_MAX: Final = 1024
 _NO_OP: Final = b"\x01"
 INCARNATION_BYTES: Final = 16
+DATA_GONE_REMEDY: Final = (
+    "if the data directory was moved, move it back and restart; otherwise replace this replica, "
+    "or restore a backup if it is the only one"
+)
 
 
 @contextmanager
@@ -327,11 +331,13 @@ class Journal:
             self._durable_index = self._writing_index
             self._durable_vote = self._writing_vote
             return
+        remedy = "free disk space or replace the disk, then restart this replica"
+        if isinstance(error, FileNotFoundError):
+            remedy = DATA_GONE_REMEDY
         # Never retry: the kernel may have dropped the dirty pages, so a later sync proves nothing.
         self._failure = ReplicaFailed(
             f"{self._writer.path}: cannot write the Raft log ({error.strerror or error}); "
-            f"no entry after index {self._durable_index} was acknowledged; "
-            "free disk space or replace the disk, then restart this replica"
+            f"no entry after index {self._durable_index} was acknowledged; {remedy}"
         )
         self._failure.__cause__ = error
         self.on_fatal(self._failure)

@@ -27,6 +27,7 @@ from raftalloc.server.servicers.spending import SpendingMonitor
 from raftalloc.server.wiring.audit import Audit, open_audit
 from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
 from raftalloc.server.wiring.context import BuildContext
+from raftalloc.server.wiring.directory_watch import DirectoryWatch
 from raftalloc.server.wiring.instrumented import (
     InstrumentedLogDisk,
     InstrumentedReplica,
@@ -225,6 +226,8 @@ class ComponentBuilder(BuildContext):
         store.scrubber.start()
         history.start()
         space.start()
+        paths = directory.raft_path, f"{directory.events_path}/db"
+        self.exit_stack.callback(DirectoryWatch(paths, self.ports.clock, engine.fail).close)
         return Components(
             store=engine.history,
             engine=engine,

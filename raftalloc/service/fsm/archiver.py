@@ -2,7 +2,8 @@
 
 Retention only deletes blocks that a snapshot covers, so the archiver runs after each snapshot. Each
 pass compares the directory with the store, and so archives again whatever has gone missing. File I/O
-runs in a thread, because the directory may be on a slow or stalled mount.
+runs in a thread, because the directory may be on a slow or stalled mount. An operation that does not
+return is reported like a failure, and does not delay shutdown.
 
 A revocation is archived at once, so that a restore can repeat it.
 """
@@ -11,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 from raftalloc.audit.archive import SET_ASIDE_PREFIX, UNKNOWN_KEY, Blocks, Segment, owner_name
 from raftalloc.audit.chain import ChainHead
@@ -20,6 +22,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from raftalloc.service.fsm.restores import find_restore_over
+from raftalloc.system import start_thread
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -31,10 +34,15 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.retention import Retention
 
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+
 SEGMENT_BYTES: Final = 4 << 20
 """A file ends with the page of blocks that reaches this size."""
 POLL_SECONDS: Final = 0.25
 RETRY_SECONDS: Final = 5.0
+STALL_SECONDS: Final = 15.0
+"""The time after which a file operation counts as hung."""
 RECHECK_SECONDS: Final = 60.0
 """Interval of passes without new work, which notice changes that others made to the directory."""
 _PAGE_BLOCKS: Final = 1024
@@ -72,13 +80,21 @@ class Archiver:
         """The ids of the keys that this replica's files need."""
         self._members = members
         self._archived_index = self._revoked_index = 0
-        self.problem = ""
+        self._failure = ""
         """The reason that the last pass failed, if it did."""
+        self._is_stalled = False
         self._confirmed: set[Segment] = set()
         self._task: asyncio.Task[None] | None = None
         # The last archived block stays, so that the archive and the store always overlap.
         retention.hold("archive", lambda: 0 if self.problem else self._archived_index)
         engine.observe("audit", self._note_revocations)
+
+    @property
+    def problem(self) -> str:
+        """The reason that the archive cannot be written, or ""."""
+        if self._is_stalled:
+            return f"a file operation has not returned for over {STALL_SECONDS:.0f} s"
+        return self._failure
 
     def start(self) -> None:
         """Start archiving. The engine must have recovered."""
@@ -120,15 +136,15 @@ class Archiver:
     async def _try_pass(self, target: int) -> bool:
         try:
             self._archived_index = await self._archive_through(target)
-            if self.problem:
+            if self._failure:
                 logger.info("archiving has resumed", directory=str(self._archive.path))
-            self.problem = ""
+            self._failure = ""
             if self._retention.held_entries["archive"]:
                 await self._retention.prune(self._engine.now_ms)
         except Exception as error:  # noqa: BLE001 - the archive must not stop the replica
             if not isinstance(error, OSError | RaftallocError):
                 self._engine.guard.report("audit", error)
-            if self.problem != (
+            if self._failure != (
                 problem := getattr(error, "strerror", None) or str(error) or repr(error)
             ):
                 logger.warning(
@@ -137,14 +153,36 @@ class Archiver:
                     directory=str(self._archive.path),
                     why=str(error),
                 )
-            self.problem = problem
+            self._failure = problem
         self._on_pass(self._archived_index, bool(self.problem))
         return not self.problem
+
+    async def _run_io(
+        self, function: Callable[[*Arguments], Result], *arguments: *Arguments
+    ) -> Result:
+        """Run a file operation in a thread, and report a stall for as long as it is overdue."""
+        timer = self._clock.call_later(STALL_SECONDS, self._report_stall)
+        try:
+            return await asyncio.wrap_future(start_thread("archive", partial(function, *arguments)))
+        finally:
+            timer.cancel()
+            if self._is_stalled:
+                self._is_stalled = False
+                self._on_pass(self._archived_index, bool(self.problem))
+
+    def _report_stall(self) -> None:
+        self._is_stalled = True
+        logger.warning(
+            "the archive is not responding, so retention deletes nothing; check its mount",
+            directory=str(self._archive.path),
+            why=self.problem,
+        )
+        self._on_pass(self._archived_index, True)
 
     async def _archive_through(self, target: int) -> int:
         """Archive the stored blocks up to `target`, and return the last index that is safe."""
         await self._engine.wait_stored(target)
-        segments = await asyncio.to_thread(self._archive.segments, self._issuer.cluster_id)
+        segments = await self._run_io(self._archive.segments, self._issuer.cluster_id)
         segments = await self._set_lost_aside(list(filter(self._is_maintained, segments)))
         segments = [each for each in segments if each.owner == self._owner]
         if target:
@@ -164,7 +202,7 @@ class Archiver:
                 head = _head_before(*first[0])
             end = min(target, following.after) if following else target
             blocks = await self._read_blocks(index, end)
-            written = await asyncio.to_thread(self._archive.write, self._issuer, head, blocks)
+            written = await self._run_io(self._archive.write, self._issuer, head, blocks)
             self._confirmed.add(written)
             head = ChainHead(written.last, entries.decode_block(blocks[-1][1]).chain)
         return head.index
@@ -198,7 +236,7 @@ class Archiver:
             if is_checked or self._engine.gaps.is_missing_after(segment.last - 1):
                 kept.append(segment)
             elif restore := await find_restore_over(self._store, segment.last):
-                moved_to = await asyncio.to_thread(self._archive.set_aside, segment, restore)
+                moved_to = await self._run_io(self._archive.set_aside, segment, restore)
                 logger.warning(
                     "moved an archive file with entries that a restore lost",
                     file=str(moved_to / segment.name),
@@ -222,7 +260,7 @@ class Archiver:
                 "move that cluster's files elsewhere"
             )
         if segment not in self._confirmed:
-            await asyncio.to_thread(self._archive.read, segment)
+            await self._run_io(self._archive.read, segment)
             self._confirmed.add(segment)
         return head
 
@@ -246,18 +284,18 @@ class Archiver:
         problems = []
         key_ids = set[str]()
         try:
-            files = await asyncio.to_thread(self._archive.all_files, self._issuer.cluster_id)
+            files = await self._run_io(self._archive.all_files, self._issuer.cluster_id)
             files = [each for each in files if self._is_maintained(each[1])]
             owners = {(archive, segment.owner) for archive, segment in files}
             for archive, owner in owners | {(self._archive, self._owner)}:
                 with suppress(PermissionError):  # A write-once volume.
-                    await asyncio.to_thread(archive.remove_unfinished, owner)
+                    await self._run_io(archive.remove_unfinished, owner)
             for archive, segment in files:
                 try:
-                    await asyncio.to_thread(archive.reseal, segment)
+                    await self._run_io(archive.reseal, segment)
                 except (OSError, RaftallocError) as error:
                     problems.append(str(error))
-                key_ids.add(await asyncio.to_thread(archive.key_id, segment))
+                key_ids.add(await self._run_io(archive.key_id, segment))
         except OSError:
             return False
         self.key_ids = key_ids

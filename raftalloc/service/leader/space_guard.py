@@ -44,13 +44,16 @@ class Space(Protocol):
     """A measurement of a replica's disk."""
 
     @property
-    def free_bytes(self) -> int: ...
-
-    @property
     def needed_bytes(self) -> int: ...
 
     @property
     def is_low(self) -> bool: ...
+
+    @property
+    def problem(self) -> str: ...
+
+    @property
+    def has_room_for_snapshot(self) -> bool: ...
 
 
 class SpaceGuard:
@@ -94,10 +97,7 @@ class SpaceGuard:
     @property
     def problem(self) -> str:
         """Describe this replica's lack of space, or return "" if it has enough."""
-        if not self.space.is_low:
-            return ""
-        free_mib, needed_mib = self.space.free_bytes >> 20, -(-self.space.needed_bytes >> 20)
-        return f"disk space is low: {free_mib} MiB is free, and new work needs {needed_mib} MiB"
+        return self.space.problem
 
     def refusal(self) -> Overloaded | None:
         """Return the error for new work, or None if this replica admits it or does not lead."""
@@ -162,8 +162,7 @@ class SpaceGuard:
 
     async def _run_retention(self) -> None:
         # A snapshot needs room itself, and must not be what fills the disk.
-        has_room = self.space.free_bytes > self.space.needed_bytes // 2
-        if has_room and self._clock.monotonic() >= self._next_snapshot_at:
+        if self.space.has_room_for_snapshot and self._clock.monotonic() >= self._next_snapshot_at:
             self._next_snapshot_at = self._clock.monotonic() + SNAPSHOT_INTERVAL_SECONDS
             await self._engine.snapshot()
 
