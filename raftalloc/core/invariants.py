@@ -487,7 +487,7 @@ def _check_planned_starts(state: State) -> Iterator[str]:
             if preemptor < 0 or state.preempts_without_request(preemptor):
                 continue
             claim = state.planned_starts.by_id.get(preemptor)
-            if (claim is None or not claim.is_claim) and not state.recovery.paused_index:
+            if (claim is None or not claim.kind.is_claim) and not state.recovery.paused_index:
                 yield f"allocation {state.allocations.get(row, 'id')}: preemptor {preemptor} has no claim"
     if {request_id: len(rows) for request_id, rows in state.allocations.victims.items()} != victims:
         yield "the victim index does not match the allocation table"

@@ -25,6 +25,7 @@ from raftalloc.core.quota import burst
 from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.buckets import UNKNOWN
+from raftalloc.core.state.queue.plans import kind_of
 from raftalloc.core.state.root import State
 
 # Time
@@ -412,7 +413,7 @@ def before_plan(state: State, event: Promised) -> None:
     state.caches.new_plans[event.request_id] = None
     if state.rules.exact_wakeups:
         _wake_plan(state, event.request_id)
-    elif event.held or event.request_id in state.planned_starts.by_id:
+    elif kind_of(event).is_claim or event.request_id in state.planned_starts.by_id:
         wake_all_soon(state)
 
 
@@ -492,7 +493,7 @@ def _wake_plan(state: State, request_id: int) -> None:
         return
     state.freed.plans |= state.rules.exact_wakeups
     _wake_suppliers(state, plan.amounts)
-    if plan.is_claim and state.quotas.lending.active:
+    if plan.kind.is_claim and state.quotas.lending.active:
         _wake_claimed_quota(state, request_id)
 
 

@@ -180,7 +180,7 @@ def exclude_planned(
     for plan in work.counted(state.planned_starts.by_id.values(), 2):
         event = plan.event
         ends_before_plan = 0 < end_ms <= event.start_ms
-        if plan.is_claim or len(plan.amounts) < _PLAN_SUPPLIERS_MIN or ends_before_plan:
+        if plan.kind.is_claim or len(plan.amounts) < _PLAN_SUPPLIERS_MIN or ends_before_plan:
             continue
         # Skip a plan that this request may delay. The plans that it must respect can be looked up only
         # by supplier, and any one of this plan's suppliers will do.

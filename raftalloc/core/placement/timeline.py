@@ -39,7 +39,7 @@ from numpy.typing import NDArray
 from raftalloc.core import work
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import (
     FOREVER_MS,
     BookingColumns,
@@ -279,9 +279,11 @@ def time_points(
     - the reservations that start before `until_ms`
     """
     starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
-    claim_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_claim)
+    claim_starts = dict.fromkeys(
+        plan.event.start_ms for plan in planned_starts if plan.kind.is_claim
+    )
     request_starts = dict.fromkeys(
-        plan.event.start_ms for plan in planned_starts if not plan.is_wait
+        plan.event.start_ms for plan in planned_starts if not plan.kind.is_wait
     )
     for time_ms in starts:
         is_claimed = time_ms in claim_starts
@@ -303,7 +305,7 @@ def _reservation_points(
     """Yield the minimum at reservation starts, for each interval in which the same plans are active."""
     times, free, device_free = booked_profile(state, row)
     starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
-    wait_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_wait)
+    wait_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.kind.is_wait)
     ends = [plan.event.end_ms for plan in planned_starts]
     # The active plans change only at these edges. A plan without an end adds a harmless extra 0.
     edges = sorted([0, *starts, *ends, until_ms])

@@ -41,7 +41,7 @@ from raftalloc.core.preemption.holdings import Holdings, add_device_units
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column, score_rows
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 Kinds = tuple[int, ...]
@@ -295,10 +295,10 @@ class CapacityTrial:
         for request_id, plan in state.planned_starts.by_id.items():
             if request_id == target.option.request_id:
                 continue
-            if plan.is_claim or target.respects(plan):
+            if not plan.kind.yields_to_rank or target.respects(plan):
                 respected_ids[request_id] = None
                 # An earlier claim is already part of `free`, so it needs no timeline of its own.
-                is_earlier_claim = plan.is_claim and plan.event.start_ms <= target.start_ms
+                is_earlier_claim = plan.kind.is_claim and plan.event.start_ms <= target.start_ms
                 if not is_earlier_claim:
                     committed_suppliers.update(dict.fromkeys(plan.amounts))
         for node_id in committed_suppliers:
@@ -312,7 +312,7 @@ class CapacityTrial:
         on_supplier = state.planned_starts.on_supplier(node_id)
         plans = [plan for plan in on_supplier if plan.event.request_id in respected_ids]
         wait_plans = [state.waits.holds[wait.owner_id] for wait in state.waits.on_supplier(node_id)]
-        return plans + [plan for plan in wait_plans if plan.is_claim]
+        return plans + [plan for plan in wait_plans if not plan.kind.yields_to_rank]
 
     def _add_timeline(self, row: int, plans: list[PlannedStart]) -> None:
         """Project a row to the start of each reservation and plan before the run ends, if there is one."""

@@ -25,7 +25,7 @@ from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.feasibility import effective_spec
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant
 from raftalloc.core.state.root import State
 

@@ -50,12 +50,12 @@ from raftalloc.core.preemption.roles import RolesCapacity, RolesSelection
 from raftalloc.core.preemption.selection import Selection
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
+from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import known_choices
-from raftalloc.core.scheduler.order.overdue import is_ranked_hold
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 
@@ -148,8 +148,7 @@ def _plan_option(
     protected = ProtectedStarts(state, option)
 
     def is_ahead(planned_start: PlannedStart) -> bool:
-        # Respecting a ranked hold would take victims for its owner, which has no right to them.
-        return protected.includes(planned_start) and not is_ranked_hold(state, planned_start)
+        return protected.includes(planned_start) and not search_may_pass(state, planned_start)
 
     def has_precedence(planned_start: PlannedStart) -> bool:
         other = state.queue.requests[planned_start.event.request_id].queued

@@ -23,7 +23,7 @@ from raftalloc.core.model.grades import preemptor_grade
 from raftalloc.core.preemption.eligibility import grade
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.preemption.planner import Plan, revise_plan
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 HEIRS_MAX = 4

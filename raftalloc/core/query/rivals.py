@@ -31,7 +31,7 @@ from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import build_planned_start
+from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State

@@ -262,16 +262,15 @@ def queue(
         pending = state.queue.requests[pending_id]
         share = drf.display_share(state, pending.queued.agent_type)
         request = _pending_record(pending, position)
-        planned = state.planned_starts.by_id.get(pending_id)
-        event = planned.event if planned else None
+        plan = state.planned_starts.by_id.get(pending_id)
         rows.append(
             QueueRow(
                 request=request,
                 priority_class=-sort_keys[pending_id][0],
                 share_millionths=to_millionths(share),
-                planned_start_ms=event.start_ms if event and not event.expires_ms else 0,
-                held_until_ms=event.expires_ms if event else 0,
-                claim=event.held if event else False,
+                planned_start_ms=plan.event.start_ms if plan and not plan.kind.expires else 0,
+                held_until_ms=plan.missed_ms if plan and plan.kind.expires else 0,
+                claim=plan.kind.is_claim if plan else False,
             )
         )
     return rows
@@ -434,8 +433,9 @@ def _delegation_record(delegation: Delegation) -> DelegationUse:
         (kind, total_s, delegation.remaining[kind] // SECOND_MS) for kind, total_s in event.amounts
     )
     identity = event.delegation_id, event.parent, event.agent_id
+    expires_ms = delegation.event.expires_ms
     return DelegationUse(
-        *identity, kinds, delegation.allocation_count, event.expires_ms, delegation.closed
+        *identity, kinds, delegation.allocation_count, expires_ms, delegation.closed
     )
 
 

@@ -27,7 +27,7 @@ from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 NODES_PER_STEP = 64
@@ -147,7 +147,7 @@ def _binding_plans(state: State, row: int) -> list[PlannedStart]:
     return [
         plan
         for plan in state.planned_starts.on_supplier(state.fleet.ids[row])[:POINTS_MAX]
-        if not (may_evict and plan.is_overdue_hold)
+        if not (may_evict and plan.kind.yields_to_evictors)
         and not state.queue.requests[plan.event.request_id].queued.behind
     ]
 
@@ -162,20 +162,20 @@ def _plan_ceilings(
 
     def rank(plan: PlannedStart) -> tuple[int, int]:
         request_id = plan.event.request_id
-        return _FIRST_TIER if plan.is_claim else tiers[request_id], request_id
+        return tiers[request_id] if plan.kind.yields_to_rank else _FIRST_TIER, request_id
 
     plans = sorted(plans, key=rank)
     for starting in plans:
         start_ms = starting.event.start_ms
         left, _ = timeline.project_row_cached(state, row, start_ms, victims=victims)
-        after_ms = 0 if starting.is_claim else start_ms - state.now_ms
+        after_ms = start_ms - state.now_ms if starting.kind.yields_before_start else 0
         for plan in work.counted(plans, 5):
             if not plan.is_active(start_ms):
                 continue
             left = left.copy()
             for kind, amount in plan.amounts[node_id].items():
                 left[state.kinds.column(kind)] -= amount
-            if plan.is_overdue_hold:
+            if plan.kind.yields_to_short_work:
                 after_ms = max(after_ms, short_run_ms(state))
             if rank(plan) >= rank(starting):
                 yield _Ceiling(left, after_ms, *rank(plan))
@@ -186,7 +186,7 @@ def _reservation_ceilings(state: State, row: int) -> Iterator[_Ceiling]:
     node_id = state.fleet.ids[row]
     if not state.reservations.any_upcoming_on(node_id) or state.waits.holds:
         return
-    if any(plan.is_claim for plan in state.planned_starts.on_supplier(node_id)):
+    if any(plan.kind.is_claim for plan in state.planned_starts.on_supplier(node_id)):
         return
     times, free, _ = timeline.booked_profile(state, row)
     for at_ms, amounts in zip(times[:POINTS_MAX].tolist(), free, strict=False):

@@ -101,7 +101,7 @@ def complete_ranges(
         if waits is None:
             continue
         plan = state.planned_starts.by_id.get(request_id)
-        if plan and not plan.is_overdue_hold and plan.event.start_ms > now_ms:
+        if plan and not plan.kind.expires and plan.event.start_ms > now_ms:
             waits = [min(each, plan.event.start_ms - now_ms) for each in waits]
         earliest, median, latest = (now_ms + each for each in waits)
         if median <= deadline_ms:

@@ -31,6 +31,7 @@ from raftalloc.core.scheduler.feasibility import compile_pending, end_time_ms
 from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.plans import kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
@@ -98,8 +99,8 @@ class DrainWaits:
         wait = self._wait_of(row)
         if wait is not None:
             self._wait_count += 1
-            # A wait with a `claim_id` has victims already.
-            if not wait.claim_id and self._shape(row) not in self._shapes_without_victims:
+            has_victims = kind_of_wait(wait).is_claim
+            if not has_victims and self._shape(row) not in self._shapes_without_victims:
                 yield from self._claim(row, wait, allowed_nodes)
         if state.allocations.get(row, "id") not in state.waits.holds:
             self._shapes_without_hold[self._shape(row)] = None

@@ -22,7 +22,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.quota.checks import Shortfall
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, try_around
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
@@ -46,7 +46,7 @@ class _Prefix:
     """The index of the last plan in the view."""
 
     def includes(self, plan: PlannedStart) -> bool:
-        return not plan.is_wait and self.positions[plan.event.request_id] <= self.last
+        return not plan.kind.is_wait and self.positions[plan.event.request_id] <= self.last
 
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         return list(filter(self.includes, self.protected.on_supplier(node_id)))
@@ -94,7 +94,7 @@ def held_rejection(state: State, plan: PlannedStart, rule: Shortfall | None = No
     event = plan.event
     field = rejections.HELD_FOR
     numbers: tuple[tuple[str, int], ...] = (("request", event.request_id),)
-    if not plan.is_claim and event.start_ms > state.now_ms:
+    if plan.kind.yields_before_start and event.start_ms > state.now_ms:
         # A shorter request could still run before the plan starts, so blame the duration. A claim
         # bars even that use.
         field = "duration_ms"

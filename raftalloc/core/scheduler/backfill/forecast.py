@@ -21,7 +21,7 @@ from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet.matrix import Column, score_rows
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 _PROJECTIONS_MAX = 32
@@ -97,7 +97,7 @@ class IntervalCapacity:
         starts += [planned.event.start_ms for planned in ahead]
         self._starts = dict.fromkeys(starts)
         self._claim_starts = dict.fromkeys(
-            planned.event.start_ms for planned in ahead if planned.is_claim
+            planned.event.start_ms for planned in ahead if planned.kind.is_claim
         )
         # Projections by time. They are only read: `free_during` narrows a fresh one in place.
         self._cache: dict[int, tuple[Column, Column]] = {}

@@ -24,7 +24,7 @@ from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
 from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns, undrawn_models
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State

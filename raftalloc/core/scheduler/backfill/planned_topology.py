@@ -16,7 +16,7 @@ import numpy as np
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Affinity, PlacementSpec, Spread
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant
 from raftalloc.core.state.root import State
 

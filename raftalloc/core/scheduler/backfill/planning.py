@@ -55,11 +55,8 @@ from raftalloc.core.scheduler.feasibility import (
 )
 from raftalloc.core.scheduler.order import overdue, ranking
 from raftalloc.core.state.queue.buckets import CAPACITY, QUOTA
-from raftalloc.core.state.queue.planned_starts import (
-    PLANNED_STARTS_MAX,
-    PlannedStart,
-    build_planned_start,
-)
+from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
+from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State
 
 REPLAN_INTERVAL_MS = 15_000
@@ -139,7 +136,7 @@ def _search_outcome(
     if start is not None:
         return _to_event(state, start)
     pending = state.queue.requests[request_id]
-    if overdue.may_hold(state, pending):
+    if ranking.may_hold(state, pending):
         delay_ms = min(REPLAN_INTERVAL_MS, state.queue.hold_ms(pending))
         return Unpromised(request_id, state.now_ms + delay_ms)
     if request_id in state.caches.unplannable:
@@ -158,7 +155,8 @@ def _convert_holds(
     """
     state = forecast.state
     plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
-    for request_id in sorted(owner for owner, plan in plans.items() if plan.is_overdue_hold):
+    owners = (owner for owner, plan in plans.items() if plan.kind.yields_to_short_work)
+    for request_id in sorted(owners):
         pending = state.queue.requests[request_id]
         if request_id != turn_owner.request_id:
             earlier = tuple(other for other in new_starts if other.event.request_id < request_id)
@@ -294,13 +292,12 @@ def _all_heads_planned(state: State, depth: int) -> bool:
     """Return whether every protected bucket head already has a planned start."""
     heads = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
     plans = map(state.planned_starts.by_id.get, islice(heads, depth))
-    return all(plan is not None and not _is_quota_hold(state, plan) for plan in plans)
+    return all(plan is not None and not _awaits_release(state, plan) for plan in plans)
 
 
-def _is_quota_hold(state: State, plan: PlannedStart) -> bool:
-    """Return whether a plan is a ranked hold that keeps only quota. Any release can outdate it."""
-    is_ranked_hold = state.rules.ranked_holds and plan.is_overdue_hold
-    return is_ranked_hold and overdue.waits_only_for_quota(state, plan)
+def _awaits_release(state: State, plan: PlannedStart) -> bool:
+    """Return whether any release can outdate the plan of a request within the backfill depth."""
+    return state.rules.ranked_holds and plan.kind.expires and plan.awaits_only_quota(state.rules)
 
 
 def _shares_matter(state: State) -> bool:
@@ -326,7 +323,7 @@ def _needs_plan(state: State, request_id: int) -> bool:
     plan = state.planned_starts.by_id.get(request_id)
     if pending.next_plan_ms > state.now_ms or ranking.is_overdue(state, pending):
         return False  # It must wait to retry, or `overdue.unplanned` selects it instead.
-    if state.queue.settings.backfill == NO_BACKFILL or (plan and _is_quota_hold(state, plan)):
+    if state.queue.settings.backfill == NO_BACKFILL or (plan and _awaits_release(state, plan)):
         return plan is None or overdue.is_outdated(state, plan)
     return plan is None and request_id not in state.caches.unplannable
 

@@ -21,7 +21,8 @@ from raftalloc.core.model.commands import LOWER_PRIORITY, NO_BACKFILL, NO_RECLAI
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.grades import has_higher_grade
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.scheduler.order.ranking import may_hold
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 SHORT_RUN_MS_MAX = 300_000
@@ -43,7 +44,7 @@ def short_run_ms(state: State) -> int:
 
 def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
     """Return whether a request is short enough for a hold, or could evict a plan's owner later."""
-    if plan.is_overdue_hold and 0 < queued.duration_ms <= short_run_ms(state):
+    if plan.kind.yields_to_short_work and 0 < queued.duration_ms <= short_run_ms(state):
         return True
     settings = state.queue.settings
     owner = state.queue.requests[plan.event.request_id].queued
@@ -58,6 +59,15 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
         _fits_nominal(state, row, plan.event.total())
         for row in _separate_quotas(state, owner, queued)
     )
+
+
+def search_may_pass(state: State, plan: PlannedStart) -> bool:
+    """Return whether a search for victims ignores a plan.
+
+    Respecting it would take victims for its owner. A place near the front of the queue gives no such right.
+    """
+    owner = state.queue.requests[plan.event.request_id]
+    return state.rules.ranked_holds and plan.kind.yields_to_searches and not may_hold(state, owner)
 
 
 def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import may_pass
 from raftalloc.core.scheduler.order.ranking import QueueRank, outranks_wait
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 
@@ -67,10 +67,12 @@ class ProtectedStarts:
         queued = self._queued
         if not state.waits.holds or queued.request_id in state.planned_starts.claims:
             return []
+        holds = state.waits.holds
         return [
-            state.waits.holds[wait.owner_id]
+            holds[wait.owner_id]
             for wait in state.waits.on_supplier(node_id)
-            if wait.claim_id or not outranks_wait(state, queued, wait.priority)
+            if not holds[wait.owner_id].kind.yields_to_rank
+            or not outranks_wait(state, queued, wait.priority)
         ]
 
     def without_claims(self) -> list[PlannedStart]:
@@ -83,7 +85,9 @@ class ProtectedStarts:
         return [
             plan
             for plan in (*state.planned_starts.by_id.values(), *self._extra_starts)
-            if not plan.is_claim and self.includes(plan) and not may_pass(state, self._queued, plan)
+            if not plan.kind.is_claim
+            and self.includes(plan)
+            and not may_pass(state, self._queued, plan)
         ]
 
     def includes(self, plan: PlannedStart) -> bool:
@@ -94,12 +98,12 @@ class ProtectedStarts:
                 return False  # A newer plan replaces it.
         if request_id in (self._queued.request_id, self._ignored_id):
             return False
-        if plan.is_claim:
+        if not plan.kind.yields_to_rank:
             return True
         if self._state.rules.firm_claims:
             if self._queued.request_id in self._state.planned_starts.claims:
                 return False
-            if plan.is_overdue_hold and may_pass(self._state, self._queued, plan):
+            if plan.kind.yields_to_evictors and may_pass(self._state, self._queued, plan):
                 return False
         if self._rank is None:
             self._rank = QueueRank(self._state, self._queued)

@@ -83,7 +83,7 @@ def find_shorter(
 def _is_backfill(state: State, queued: Queued, node_id: str, turn: Turn) -> bool:
     """Return whether a request ahead of this one has a plan on the node, or is about to get one."""
     plans = ProtectedStarts(state, queued).on_supplier(node_id)
-    return any(not plan.is_claim for plan in plans) or any(
+    return any(plan.kind.yields_before_start for plan in plans) or any(
         isinstance(event, Promised) and node_id in event.nodes
         for event in turn.planner.plan_ahead_of(queued)
     )

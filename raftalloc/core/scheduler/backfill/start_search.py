@@ -67,9 +67,10 @@ from raftalloc.core.scheduler.feasibility import (
     place_members,
     required_members,
 )
-from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order import overdue, ranking
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
+from raftalloc.core.state.queue.plans import PlanKind
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
@@ -88,9 +89,10 @@ class Start:
 
     Attributes:
         option: The request with its primary demand or one of its alternatives.
-        placements: One per member. Empty for a hold that keeps only quota.
+        placements: One per member. Empty for a quota hold.
         end_ms: The end of the run, or 0 for none.
-        expires_ms: Nonzero for an overdue hold.
+        kind: The kind of plan that it makes.
+        expires_ms: When a hold expires.
     """
 
     option: Queued
@@ -98,6 +100,7 @@ class Start:
     placements: list[Placement]
     start_ms: int
     end_ms: int
+    kind: PlanKind = PlanKind.BACKFILL
     expires_ms: int = 0
 
 
@@ -113,7 +116,7 @@ def earliest_start(
     pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
     certain = _run(forecast, pending, ahead, _NOTHING_AWAITED)
-    may_await_any = overdue.may_hold(state, pending)
+    may_await_any = ranking.may_hold(state, pending)
     if not (may_await_any or overdue.has_ranked_holds(state)):
         return certain
     # Search even if it must wait for its turn, so that `Caches.unplannable` does not depend on that.
@@ -124,12 +127,12 @@ def earliest_start(
         best = _hold_on_throttled_nodes(forecast, pending, ahead)
     if best is None:
         return None
-    waiting_count = overdue.waiting_starts(state, pending, is_hold=best.expires_ms > 0)
+    waiting_count = overdue.waiting_starts(state, pending, is_hold=best.kind.expires)
     if waiting_count > 1:
         best = _cover_bucket(forecast, pending, ahead, best, waiting_count)
     if state.queue.settings.backfill == NO_BACKFILL:
         # Nothing may run before the start, so the resources are kept from now on.
-        hold = best if best.expires_ms else _to_hold(state, pending, best)
+        hold = best if best.kind.expires else _to_hold(state, pending, best)
         return replace(hold, start_ms=state.now_ms)
     return best
 
@@ -246,7 +249,7 @@ def _awaitable_rows(state: State, pending: PendingRequest) -> Column:
 
 def _within_rank(state: State, pending: PendingRequest, rows: Column) -> Column:
     """Keep the allocation rows that a request's rank lets it await."""
-    return rows if overdue.may_hold(state, pending) else rows[is_outranked(state, pending, rows)]
+    return rows if ranking.may_hold(state, pending) else rows[is_outranked(state, pending, rows)]
 
 
 def _awaited_sets(state: State, pending: PendingRequest) -> Iterator[Column]:
@@ -278,6 +281,7 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
         hold_ms *= NARROW_HOLD_FACTOR
     return replace(
         start,
+        kind=PlanKind.QUOTA_HOLD if lacks_only_quota else PlanKind.HOLD,
         placements=[] if lacks_only_quota else start.placements,
         end_ms=start.end_ms + hold_ms if start.end_ms else 0,
         expires_ms=start.start_ms + hold_ms,

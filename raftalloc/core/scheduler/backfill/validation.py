@@ -21,9 +21,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_pending,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
-from raftalloc.core.state.queue.planned_starts import (
-    PlannedStart,
-)
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 KEPT_STARTS_MIN = 16
@@ -44,12 +42,12 @@ def drop_infeasible_starts(state: State) -> Iterator[Event]:
 def drop_missed_starts(state: State) -> Iterator[Event]:
     """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
     for request_id, planned in state.planned_starts.by_id.items():
-        if not planned.event.expires_ms and planned.event.start_ms >= state.now_ms:
+        if planned.kind.ends_if_missed and planned.event.start_ms >= state.now_ms:
             continue  # The usual case, checked first because every entry comes here.
         pending = state.queue.requests[request_id]
         # A change of the queue settings can end a request's right to a hold.
-        is_disabled = planned.is_overdue_hold and not (
-            overdue.has_ranked_holds(state) or overdue.may_hold(state, pending)
+        is_disabled = planned.kind.expires and not (
+            overdue.has_ranked_holds(state) or ranking.may_hold(state, pending)
         )
         is_late = planned.missed_ms <= state.now_ms
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
@@ -71,7 +69,7 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     owners = [
         requests[request_id]
         for request_id, plan in work.counted(state.planned_starts.by_id.items(), 2)
-        if not (plan.is_claim or ranking.is_overdue(state, requests[request_id]))
+        if plan.kind.ends_if_surplus and not ranking.is_overdue(state, requests[request_id])
     ]
     if len(owners) <= limit:
         return
@@ -121,13 +119,13 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
         if (
             row in state.fleet.throttled
             and queued.priority < CRITICAL
-            and not planned.is_overdue_hold
+            and planned.kind.ends_without_room
         ):
             return False
         # Without this rule, a plan survives changes to its supplier's pool, attributes and taints.
         if state.rules.pools and not _may_supply(state, queued, row, planned):
             return False
-        if planned.is_overdue_hold:
+        if not planned.kind.ends_without_room:
             # The awaited capacity is in use, so only the row's size can rule the hold out.
             sizes = state.fleet.matrix.capacity[row]
             if any(sizes[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
@@ -149,7 +147,9 @@ def _will_have_capacity(state: State, planned: PlannedStart, node_id: str, row: 
     ]
     for at_ms in (start_ms, *during_run):
         # Only a claim may count on victims leaving at their preemption deadlines.
-        free, device_free = timeline.project_row_cached(state, row, at_ms, victims=planned.is_claim)
+        free, device_free = timeline.project_row_cached(
+            state, row, at_ms, victims=planned.kind.is_claim
+        )
         for kind, amount in planned.amounts[node_id].items():
             if free.item(state.kinds.column(kind)) < amount:
                 return False

@@ -19,6 +19,7 @@ from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order.ranking import outranks_wait
 from raftalloc.core.state.deadlines import TimerType
+from raftalloc.core.state.queue.plans import kind_of_wait
 from raftalloc.core.state.root import State
 
 RIVALS_MAX: Final = 16
@@ -37,7 +38,7 @@ def give_way(
     # Giving way needs a wait. If no more may begin, the owner takes the capacity now.
     if old is None and not waits.may_begin(state, need.priority):
         return None
-    if old is not None and old.claim_id:
+    if old is not None and kind_of_wait(old).is_claim:
         return None  # Its own victims freed the capacity.
     if _is_higher_wait_due(state, need) or _can_rival_start(state, need.priority, slots):
         return waits.with_hold(state, need, slots, state.now_ms + DELAY_MS)

@@ -36,7 +36,7 @@ from raftalloc.core.placement.timeline import release_times
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.order.ranking import outranks_wait
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart, kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
@@ -103,7 +103,8 @@ def holds_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart
         if other_id == owner_id:
             continue
         other = state.waits.by_id[other_id]
-        goes_first = hold.is_claim or (-other.priority, other_id) < (-priority, owner_id)
+        ranks_ahead = (-other.priority, other_id) < (-priority, owner_id)
+        goes_first = ranks_ahead or not hold.kind.yields_to_rank
         is_migration = bool(other.node_id)
         # A drain is recorded only after its first attempt, so its waits may not look current yet.
         if goes_first and (is_migration or is_current(state, other)):
@@ -116,7 +117,8 @@ def plans_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart
     return holds_ahead(state, priority, owner_id) + [
         plan
         for request_id, plan in work.counted(state.planned_starts.by_id.items(), 3)
-        if plan.is_claim or outranks_wait(state, state.queue.requests[request_id].queued, priority)
+        if not plan.kind.yields_to_rank
+        or outranks_wait(state, state.queue.requests[request_id].queued, priority)
     ]
 
 
@@ -126,8 +128,9 @@ def plans_ahead_of_migration(state: State, allocation_id: int) -> list[PlannedSt
     if wait is None:
         return [*state.planned_starts.by_id.values(), *state.waits.holds.values()]
     ahead = plans_ahead(state, wait.priority, allocation_id)
-    # A migration with a claim of its own respects only other claims.
-    return [plan for plan in ahead if plan.is_claim or not wait.claim_id]
+    if kind_of_wait(wait).is_claim:  # A claim of its own puts it ahead of every rank.
+        return [plan for plan in ahead if not plan.kind.yields_to_rank]
+    return ahead
 
 
 def subtract_plans(
@@ -198,10 +201,10 @@ def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -
     # A wait without suppliers has no hold. An empty demand stands for whole nodes.
     if not old.suppliers or need.demand not in ((), old.demand):
         return False
-    if not _has_ready_suppliers(state, state.waits.holds[old.owner_id]):
+    hold = state.waits.holds[old.owner_id]
+    if not _has_ready_suppliers(state, hold):
         return False
-    if old.claim_id:
-        # A claim is not reviewed while it has victims.
+    if hold.kind.ends_without_victims:
         return old.claim_id in state.allocations.victims
     return state.now_ms < old.review_ms and old.end_ms == need.end_ms
 

@@ -37,7 +37,7 @@ from raftalloc.core.scheduler.order.ranking import is_overdue
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 PLANS_MAX = 32
@@ -72,20 +72,9 @@ def overdue_slots(state: State) -> SlotMask:
     return slots
 
 
-def may_hold(state: State, pending: PendingRequest) -> bool:
-    """Return whether a request's plan may wait for any allocations that have no end time."""
-    return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
-
-
 def has_ranked_holds(state: State) -> bool:
     """Return whether the other requests within the backfill depth may wait for some of those."""
     return state.rules.ranked_holds and state.queue.backfill_depth() > 0
-
-
-def is_ranked_hold(state: State, plan: PlannedStart) -> bool:
-    """Return whether a plan is a hold that its request has only through its place in the queue."""
-    pending = state.queue.requests[plan.event.request_id]
-    return state.rules.ranked_holds and plan.is_overdue_hold and not may_hold(state, pending)
 
 
 def must_wait_for_hold(state: State, queued: Queued, ahead: Sequence[PlannedStart]) -> bool:
@@ -97,8 +86,7 @@ def must_wait_for_hold(state: State, queued: Queued, ahead: Sequence[PlannedStar
     holds = [
         plan
         for plan in ahead
-        if plan.is_overdue_hold
-        and requests[plan.event.request_id].queued.priority >= queued.priority
+        if plan.kind.expires and requests[plan.event.request_id].queued.priority >= queued.priority
     ]
     return bool(holds) and _reaches_planned_limit(state, holds, compile_pending(state, queued))
 
@@ -211,21 +199,15 @@ def _least_recently_tried(state: State, slots: SlotMask) -> PendingRequest | Non
     return state.queue.requests[int(buckets.head[tied].min())]
 
 
-def waits_only_for_quota(state: State, plan: PlannedStart) -> bool:
-    """Return whether a plan was made without placements, because only quota was short."""
-    # An unplaced request's plan never has amounts, but it lists its members if it has placements.
-    return not (plan.event.nodes if state.rules.unplaced_plans else plan.amounts)
-
-
 def is_outdated(state: State, plan: PlannedStart) -> bool:
-    """Return whether the plan of a request that `may_hold` must be replaced.
+    """Return whether the plan of a request that `ranking.may_hold` must be replaced.
 
     That is so if it keeps only quota which is now free, or was made before a hold was allowed.
     """
     pending = state.queue.requests[plan.event.request_id]
-    if plan.is_claim:
+    if not plan.kind.ends_at_review:
         return False
-    if waits_only_for_quota(state, plan):
+    if plan.awaits_only_quota(state.rules):
         return any(options_within_quota(state, pending.queued))
     # The first search that may give a hold sets `long_running_ms`. If it is unset, the plan is older.
     return pending.long_running_ms == NOT_OVERDUE_YET
@@ -236,7 +218,8 @@ def _is_review_due(state: State, plan: PlannedStart) -> bool:
     event = plan.event
     # A search that leaves the plan in place records its own time in `next_plan_ms`.
     searched_ms = state.queue.requests[event.request_id].next_plan_ms
-    return not plan.is_claim and searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
+    is_due = searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
+    return is_due and plan.kind.ends_at_review
 
 
 def must_wait_for_turn(
@@ -265,7 +248,7 @@ def must_wait_for_turn(
         earlier = [
             plan
             for owner, plan in work.counted(plans.items(), 2)
-            if owner < request_id and not plan.is_claim and is_overdue(state, requests[owner])
+            if owner < request_id and not plan.kind.is_claim and is_overdue(state, requests[owner])
         ]
     if not earlier or pending.queued.terms.alternatives:
         return False
@@ -282,7 +265,7 @@ def _old_plans_ahead(
     for plan in work.counted(plans, 2):
         owner = queue.requests[plan.event.request_id]
         is_old = 0 < queue.settings.ageing_ms <= state.now_ms - owner.queued_ms
-        if is_old and not plan.is_claim and rank.is_behind(owner):
+        if is_old and not plan.kind.is_claim and rank.is_behind(owner):
             selected.append(plan)
     return selected
 
@@ -324,7 +307,7 @@ def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart])
     """Clear the slots behind `PLANS_MAX` overdue plans, or behind `depth` of their agent type."""
     queue = state.queue
     buckets = state.queue.buckets
-    request_ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
+    request_ids = sorted({plan.event.request_id: None for plan in plans if not plan.kind.is_claim})
     planned = (queue.requests[request_id] for request_id in request_ids)
     owners = [pending for pending in planned if is_overdue(state, pending)]
     # The owner that reaches a limit keeps its slot, so that its own plan can still be reviewed.

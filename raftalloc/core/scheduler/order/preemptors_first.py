@@ -30,7 +30,7 @@ from raftalloc.core.scheduler.turn import Turn
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 HEADS_MAX = 64

@@ -40,7 +40,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.fairshare import drf
-from raftalloc.core.model.commands import CRITICAL, FIFO
+from raftalloc.core.model.commands import CRITICAL, FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.state.fleet.inventory import Mask
@@ -452,6 +452,11 @@ def is_overdue(state: State, pending: PendingRequest) -> bool:
         and 0 < state.queue.settings.ageing_ms <= state.now_ms - pending.queued_ms
         and priority_class(state, pending.queued.priority, pending) == OVERDUE
     )
+
+
+def may_hold(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request's plan may wait for any allocations that have no end time."""
+    return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
 
 
 def outranks_wait(state: State, queued: Queued, priority: int) -> bool:

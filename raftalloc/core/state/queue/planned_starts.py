@@ -1,72 +1,20 @@
-"""Planned starts: the time and placement that the scheduler has planned for a pending request.
-
-There are three kinds, all stored as `Promised`:
-
-- A backfill plan. A request later in the queue may use its capacity only if it ends by `start_ms`.
-- A *claim* (`Promised.held`) belongs to a preemptor. No other request may use the capacity that its
-  victims free, even briefly.
-- An *overdue hold* belongs to an overdue request, or to one of the first blocked ones. It also waits for
-  allocations that have no end time, so it stays in force after `start_ms`, until `expires_ms`.
-
-A request has one or more *members*, each of which becomes an allocation. The event lists their
-placements in flat tuples, member after member. For two members that each need CPU, a whole GPU and
-the provider `db`:
-
-                member 0          member 1
-    nodes       "n1",             "n2"
-    suppliers   "n1", "n1", "db", "n2", "n2", "db"    one per kind in `demand`
-    devices     ("0", 1000),      ("3", 1000)         (GPU number, units)
-
-The members' slices have equal lengths, except in a gang with `roles`, whose members' demands differ.
-"""
+"""The plans of all pending requests, indexed by request and by supplier."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
-from itertools import islice
+from dataclasses import replace
 from typing import Protocol, TypeVar
 
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import member_demands
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 
 T = TypeVar("T")
 PLANNED_STARTS_MAX = 256
 """Maximum planned starts. With the rule `firm_claims`, claims do not count. Overdue requests have
 limits of their own, in `scheduler.order.overdue`.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class PlannedStart:
-    """A plan with its totals: `amounts[supplier ID][kind]` and `devices[node ID][device]`."""
-
-    event: Promised
-    amounts: dict[str, dict[str, int]]
-    devices: dict[str, dict[int, int]]
-    is_wait: bool = False
-    """Whether it belongs to a migration or reservation instead of a pending request."""
-
-    @property
-    def is_claim(self) -> bool:
-        """Whether the plan keeps the capacity that victims free for their preemptor."""
-        return self.event.held
-
-    @property
-    def is_overdue_hold(self) -> bool:
-        """Whether the plan waits for allocations that have no end time."""
-        return self.event.expires_ms > 0
-
-    @property
-    def missed_ms(self) -> int:
-        """The time from which the plan counts as missed: a hold's expiry, or just after the start."""
-        return self.event.expires_ms or self.event.start_ms + 1
-
-    def is_active(self, at_ms: int) -> bool:
-        """Return whether the planned run covers `at_ms`. An `end_ms` of 0 means no end."""
-        return self.event.start_ms <= at_ms and not 0 < self.event.end_ms <= at_ms
 
 
 class ProtectedStarts(Protocol):
@@ -123,7 +71,7 @@ class PlannedStarts:
         self.drop(event.request_id)  # This increments `version` even if there was no plan.
         plan = build_planned_start(event)
         self.by_id[event.request_id] = plan
-        if plan.is_claim:
+        if plan.kind.is_claim:
             self.claims[event.request_id] = None
         for node_id in plan.amounts:
             self._by_supplier.setdefault(node_id, {})[event.request_id] = None
@@ -237,29 +185,3 @@ def _reduce(totals: dict[str, dict[T, int]], supplier: str, key: T, amount: int)
         del totals[supplier][key]
     if not totals[supplier]:
         del totals[supplier]
-
-
-def build_planned_start(event: Promised) -> PlannedStart:
-    """Total a plan's resources by supplier and device, over all members."""
-    amounts: dict[str, dict[str, int]] = {}
-    devices: dict[str, dict[int, int]] = {}
-    nodes = iter(event.nodes)
-    suppliers = iter(event.suppliers)
-    planned_devices = iter(event.devices)
-    # Each group of members with one demand takes its slices from the iterators in turn.
-    for demand, count in member_demands(event.demand, event.members, event.roles):
-        # Without roles there is only one group, which has all of the devices.
-        devices_per_member = len(event.devices) // max(1, count)
-        if event.roles:  # The slices differ in length: one entry for each whole or partial GPU.
-            gpu = dict(demand).get(GPU, 0)
-            devices_per_member = (gpu + DEVICE_UNITS - 1) // DEVICE_UNITS
-        placed_count = count if event.suppliers else 0  # A hold without suppliers keeps only quota.
-        for node_id in islice(nodes, placed_count):
-            for kind, amount in demand:
-                on_supplier = amounts.setdefault(next(suppliers), {})
-                on_supplier[kind] = on_supplier.get(kind, 0) + amount
-            for device, units in islice(planned_devices, devices_per_member):
-                on_node = devices.setdefault(node_id, {})
-                on_node[int(device)] = on_node.get(int(device), 0) + units
-    amounts.pop(UNPLACED, None)  # The placeholder for "no node yet" has no capacity to keep.
-    return PlannedStart(event, amounts, devices)

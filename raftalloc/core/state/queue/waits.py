@@ -15,11 +15,8 @@ request that was built to search for victims, and their preemption notices name 
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from raftalloc.core.model.events import Promised
 from raftalloc.core.model.waits import CapacityAwaited
-from raftalloc.core.state.queue.planned_starts import PlannedStart, build_planned_start
+from raftalloc.core.state.queue.plans import PlannedStart, build_wait_plan, kind_of_wait
 
 
 class Waits:
@@ -40,10 +37,10 @@ class Waits:
     def add(self, wait: CapacityAwaited) -> None:
         """Record a wait, and index its hold and claim if it has them."""
         self.by_id[wait.owner_id] = wait
-        if wait.claim_id:
+        if kind_of_wait(wait).is_claim:
             self.claims[wait.claim_id] = wait.owner_id
         if wait.suppliers:
-            self.holds[wait.owner_id] = _to_planned_start(wait)
+            self.holds[wait.owner_id] = build_wait_plan(wait)
         for node_id in wait.suppliers:
             self.by_supplier.setdefault(node_id, {})[wait.owner_id] = None
 
@@ -59,20 +56,3 @@ class Waits:
     def on_supplier(self, node_id: str) -> list[CapacityAwaited]:
         """Return the waits that have a hold on a node or provider."""
         return [self.by_id[owner_id] for owner_id in self.by_supplier.get(node_id, ())]
-
-
-def _to_planned_start(wait: CapacityAwaited) -> PlannedStart:
-    """Express a hold as a planned start, so that placement can treat both alike."""
-    # A wait has no pending request, so `request_id` is the claim's ID, or 0 for an ordinary hold.
-    event = Promised(
-        request_id=wait.claim_id,
-        start_ms=wait.start_ms,
-        end_ms=wait.end_ms,
-        held=bool(wait.claim_id),  # `Promised.held` marks a claim, not a hold.
-        members=len(wait.nodes),
-        demand=wait.demand,
-        nodes=wait.nodes,
-        suppliers=wait.suppliers,
-        devices=wait.devices,
-    )
-    return replace(build_planned_start(event), is_wait=True)

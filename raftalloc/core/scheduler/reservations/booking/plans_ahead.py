@@ -28,7 +28,7 @@ from raftalloc.core.scheduler.backfill.planned_quota import find_conflict
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.order.ranking import is_overdue
 from raftalloc.core.state.queue.pending import PendingRequest
-from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import DISTANT_MS
 from raftalloc.core.state.root import State
@@ -72,7 +72,7 @@ class PlansAhead:
             return []
         rows: list[int] = []
         for plan in self._during(start_ms, end_ms) + self._wait_holds:
-            if plan.is_claim:
+            if plan.kind.is_claim:
                 rows += state.allocations.victims.get(plan.event.request_id, ())
         return rows
 
@@ -106,8 +106,8 @@ def _goes_first(state: State, plan: PlannedStart, priority: int) -> bool:
     pending = state.queue.requests[plan.event.request_id]
     if pending.queued.priority < priority:
         return False
-    is_claim = plan.is_claim and state.rules.booking_precedence
-    if not (is_overdue(state, pending) or is_claim or _is_long_ahead(state, pending, priority)):
+    may_yield = plan.kind.yields_to_bookings or not state.rules.booking_precedence
+    if may_yield and not (is_overdue(state, pending) or _is_long_ahead(state, pending, priority)):
         return False
     # Ignore a plan on a removed node. A timer can book a reservation before that plan is dropped.
     return all(state.fleet.row(supplier) >= 0 for supplier in plan.amounts)
@@ -121,17 +121,14 @@ def _is_long_ahead(state: State, pending: PendingRequest, priority: int) -> bool
 
 def _until_ms(state: State, plan: PlannedStart) -> int:
     """Return the time until which a plan keeps reservations away."""
-    event = plan.event
-    if event.end_ms:
-        return event.end_ms
+    if plan.event.end_ms:
+        return plan.event.end_ms
     # The request has no duration. If it has preempted for the capacity, it keeps it indefinitely.
-    if plan.is_claim and state.rules.booking_precedence:
+    if plan.kind.is_claim and state.rules.booking_precedence:
         return FOREVER_MS
     # Any other such request may run until a reservation that is at least `DISTANT_MS` away. So
     # it is enough to keep reservations that far from the last time at which the plan lets it start:
     #
-    #   start_ms                   expires_ms
+    #   start_ms                   last_start_ms
     #   |--- it may be granted ----|--- DISTANT_MS ---|--- a reservation may open ...
-    #
-    # `expires_ms` is 0 unless the plan waits for allocations without an end, and so outlasts its start.
-    return max(event.start_ms, event.expires_ms) + DISTANT_MS
+    return plan.last_start_ms + DISTANT_MS
