@@ -133,7 +133,7 @@ def compile_demand(
         spec = replace(spec, scorers=()) if spec.scorers else spec
     key = (demand, models, constraints, policy, spec, throttleable, admitted, tenant)
     compiled = state.caches.demands.get(key)
-    if compiled is not None:
+    if isinstance(compiled, Demand):
         return compiled
     node_parts: list[tuple[int, int]] = []
     provider_parts: list[tuple[int, int]] = []

@@ -214,7 +214,7 @@ def model_key(state: State) -> tuple[int, ...]:
 def get_fragmentation_model(state: State) -> FragmentationModel:
     """Return the cached model, rebuilding it if stale."""
     model = state.caches.fragmentation
-    if model is None or model.key != model_key(state):
+    if not isinstance(model, FragmentationModel) or model.key != model_key(state):
         model = state.caches.fragmentation = FragmentationModel(state)
     return model
 

@@ -152,7 +152,7 @@ def node_templates(state: State) -> NodeTemplates:
 
     Once a pool has seen one of its machines boot, that machine replaces the template that it states.
     """
-    if state.caches.node_templates is None:
+    if not isinstance(state.caches.node_templates, NodeTemplates):
         pools = map(state.pools.as_registered, work.counted(state.pools.elastic(), 5))
         state.caches.node_templates = NodeTemplates(state, list(pools))
     return state.caches.node_templates

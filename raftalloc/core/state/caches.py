@@ -8,16 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.state.quotas.shares import ShareCache
 from raftalloc.core.state.reservations.spare_capacity import SpareCapacity
-
-if TYPE_CHECKING:
-    from raftalloc.core.placement.demand import Demand
-    from raftalloc.core.placement.fragmentation import FragmentationModel
-    from raftalloc.core.placement.pools import NodeTemplates
 
 RowCache = dict[tuple[int, bool], tuple[Column, Column]]
 """A fleet row's projected (free capacity, free GPU units) at future times.
@@ -81,6 +75,8 @@ class FreedResources:
 class Caches:
     """Results that the scheduler reuses, and what outdates each.
 
+    The values typed `object` belong to `core.placement`, a higher layer. The state only drops them.
+
     Attributes:
         demands: Compiled demands. Dropped to save memory, and when a column gets another kind.
         member_counts: How many allocations of a demand an empty fleet could hold. Dropped when a node
@@ -108,10 +104,10 @@ class Caches:
             a check. Any other fleet version causes one too.
     """
 
-    demands: dict[Hashable, Demand] = field(default_factory=dict)
+    demands: dict[Hashable, object] = field(default_factory=dict)
     member_counts: dict[Hashable, int] = field(default_factory=dict)
-    node_templates: NodeTemplates | None = None
-    fragmentation: FragmentationModel | None = None
+    node_templates: object = None
+    fragmentation: object = None
     timelines: dict[int, RowCache] = field(default_factory=dict)
     spare: SpareCapacity = field(default_factory=SpareCapacity)
     released: tuple[Hashable, Column, Column] | None = None
