@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from raftalloc.core.access.quota_changes.tree import Tree
 from raftalloc.core.state.quotas.references import (
@@ -44,15 +44,27 @@ def check_deletions(after: Tree) -> Iterator[str]:
 
 
 def find_inheritance(after: Tree) -> tuple[str, str] | None:
-    """Return a name that an unscoped command reuses in another tenant, and what refers to it."""
+    """Find a reused quota name whose new tenant would inherit something from its former one.
+
+    For example, `acme.gpu` is deleted while a pool is still dedicated to it. Creating that name under
+    another tenant would hand the pool to that tenant. Return the name and a description of what still
+    refers to it, or None.
+    """
     state = after.state
-    reused = list(filter(state.quotas.lineage.last_parent, after.changed))
-    bound, referenced = (find_bindings(state), find_references(state)) if reused else ({}, {})
-    for name in filter(referenced.__contains__, reused):
-        former, new = (
-            [each for each in path if each in bound]
-            for path in (former_ancestors(state, name), after.ancestors(name))
-        )
-        if former != new:
-            return name, referenced[name]
+    reused_names = [name for name in after.changed if state.quotas.lineage.last_parent(name)]
+    if not reused_names:
+        return None
+    references = find_references(state)
+    bound_quotas = find_bindings(state)
+
+    def tenants(ancestors: Iterable[str]) -> list[str]:
+        return [ancestor for ancestor in ancestors if ancestor in bound_quotas]
+
+    for name in reused_names:
+        if name not in references:
+            continue
+        former_tenants = tenants(former_ancestors(state, name))
+        new_tenants = tenants(after.ancestors(name))
+        if new_tenants != former_tenants:
+            return name, references[name]
     return None
