@@ -9,11 +9,12 @@ from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.placement_spec import GANG_PACK, PlacementSpec, Spread
 from raftalloc.core.model.quota_spec import Budget, QuotaOverrun
-from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.rules import RULES, RULES_2
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
 from tests.core.support.harness import HOUR, MINUTE, SECOND, Harness
 
 all_rules = pytest.mark.parametrize("rules", RULES)
+since_rules_2 = pytest.mark.parametrize("rules", [each for each in RULES if each >= RULES_2])
 
 
 def is_live(harness, outcome):
@@ -109,7 +110,7 @@ def test_replaying_a_quota_change_does_not_repeat_its_overrun_check(rules):
     assert harness.events(QuotaOverrun) == []
 
 
-@pytest.mark.parametrize("rules", [2, 3])
+@since_rules_2
 def test_cancelling_a_standing_reservation_allows_a_plan(rules):
     harness = Harness(node("n", cpu=8), rules=rules)
     standing = harness.submit(reserve(cpu=2, start_ms=0, duration_ms=0))
@@ -174,7 +175,7 @@ def test_claim_that_replaces_a_plan_frees_the_planned_node(rules):
     assert is_live(harness, waiting)
 
 
-@pytest.mark.parametrize("rules", [2, 3])
+@since_rules_2
 def test_draw_by_another_agent_frees_the_owners_agent_limit(rules):
     limits = quota_with("a", agent_limits=(("cpu", 4),))
     harness = Harness(node("n", cpu=8), limits, rules=rules)
@@ -186,7 +187,7 @@ def test_draw_by_another_agent_frees_the_owners_agent_limit(rules):
     assert is_live(harness, waiting)
 
 
-@pytest.mark.parametrize("rules", [2, 3])
+@since_rules_2
 def test_order_of_requeued_victims_does_not_depend_on_cached_blockers(rules):
     settings = c.SetQueue(
         order=c.FAIR_SHARE, backfill=c.GREEDY, preemption=c.LOWER_PRIORITY, grace_ms=0, min_run_ms=0

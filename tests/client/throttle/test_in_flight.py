@@ -4,6 +4,7 @@ import pytest
 
 from raftalloc import CallOutcome
 from raftalloc.core.invariants import check
+from raftalloc.core.model.rules import RULES, RULES_2
 from tests.client.throttle.harness import Cluster, passed
 
 
@@ -65,7 +66,7 @@ def test_prepaid_calls_do_not_stop_the_refill():
     cluster.assert_bound(2000, 10_000, dimension=1)
 
 
-@pytest.mark.parametrize("rules", [2, 3])
+@pytest.mark.parametrize("rules", [each for each in RULES if each >= RULES_2])
 @pytest.mark.parametrize(("used", "left"), [(50, 49_950), (None, 0), (70_000, -20_000)])
 def test_a_prepaid_estimate_is_capped_and_then_corrected(rules, used, left):
     cluster = Cluster(tokens="50000/min", frozen=True, rules=rules)
