@@ -5,15 +5,13 @@ still has its capacity. `fit_for_duration` is the exact check for one node, at t
 `timeline.time_points` yields.
 
 `exclude_booked` and `exclude_planned` rule out many nodes at once, and only nodes that would fail
-the exact check. The former uses each node's *horizon*: the first reservation start that leaves too
-little for the member.
+the exact check. The former uses each node's horizon.
 
 For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:00. For a member of
 6 CPUs the horizon is 11:00, so it fits only if it ends by then. A member of 4 CPUs can run forever.
 
-Horizons come from the *spare capacity table* (see `timeline`), which caches each row's free capacity
-at each of its reservation starts. A *claim* is the planned start of a preemptor, which counts on the
-capacity of its victims. *Tentative* members are those placed so far on a copy of the free capacity.
+Horizons come from the spare capacity table (see `timeline`). Members placed so far are taken from a
+copy of the free capacity; these changes are tentative.
 
 Three tests recur:
 

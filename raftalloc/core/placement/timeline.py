@@ -6,8 +6,8 @@ start, and no other time needs checking.
 
 For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from
 11:00 to 12:00. Then 2 are free now, 8 from 10:00, 4 from 11:00 and 8 from 12:00. The minimum from
-10:30 to 13:00 is 4. Such a series of free amounts is a *profile*. Each row's profile at the starts
-of its reservations is cached in the *spare capacity table*.
+10:30 to 13:00 is 4. Such a series of free amounts is a profile. Each row's profile at the starts of
+its reservations is cached in the spare capacity table.
 
 Projections count only on releases that are certain:
 
@@ -17,12 +17,9 @@ Projections count only on releases that are certain:
 - A victim's preemption deadline counts as its end only with `victims=True`, because a preemption
   can still be cancelled.
 
-A *booking* is a reservation's amount of one kind or device on one row; an *open* one, whose
-reservation has begun, has start 0 and is already missing from the free capacity.
+The bookings of an open reservation have start 0, and are already missing from the free capacity.
 
-Projections do not subtract *planned starts*, the capacity kept for others. `time_points` lists them
-for the caller. Each belongs to a pending request or to a *wait*: a migration or reservation that found
-no room. A *claim* is a planned start that counts on the capacity of preemption victims.
+Projections do not subtract plans. `time_points` lists them for the caller.
 
 `row` is a fleet row, except where a docstring says allocation rows, which index the allocation table.
 """

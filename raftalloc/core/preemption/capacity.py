@@ -1,20 +1,19 @@
 """Track how many members of a request would fit on the fleet as victims are chosen.
 
-Members are identical, so a count per node and provider decides whether they fit. That keeps the
-test independent of any one placement, and cheap enough to repeat for every victim. A node's *slots*
-are the members that fit on it. For example, with members of 4 CPUs, a node with 6 free has one
-slot. A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
+Members are identical, so a count per node and provider, its member slots, decides whether they fit.
+That keeps the test independent of any one placement, and cheap enough to repeat for every victim.
+For example, with members of 4 CPUs, a node with 6 free has one slot. A victim of 1 CPU leaves it at
+one, and another of 1 CPU makes it two.
 
-A *candidate* is an allocation that could become a victim. A *claim* is the planned start of a request
-that has preempted. `kind` is a resource column, `node` a fleet row and `victim` an allocation row.
+`kind` is a resource column, `node` a fleet row and `victim` an allocation row.
 
 Only capacity that stays free throughout the run counts. The trial starts from what is free now,
 with the earlier claims completed: their victims gone and their preemptors running. A node or
-provider that a reservation or planned start will need during the run has a *timeline*: its free
+provider that a reservation or planned start will need during the run has a timeline: its free
 capacity now and at each such start. It counts at the minimum over those points.
 
-A gang's layout can confine its members by *domain*, such as a rack. Strict pack puts all of them in
-one domain, and strict spread puts each in its own.
+A gang's layout can confine its members by domain. Strict pack puts all of them in one domain, and
+strict spread puts each in its own.
 """
 
 from __future__ import annotations

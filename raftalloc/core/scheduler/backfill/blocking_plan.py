@@ -1,8 +1,7 @@
 """Name the plan that blocks a request which would otherwise fit, for rejections and `explain`.
 
-A *plan* is a planned start, which keeps resources for a pending request. A *claim* is a preemptor's
-plan. Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans
-that blocks the request. The last plan of that prefix is reported. For example, 4 CPUs are free, and
+Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans that
+blocks the request. The last plan of that prefix is reported. For example, 4 CPUs are free, and
 three plans keep 1, 2 and 1 of them. A request for 2 is told about the second plan.
 
 Without the rule `recorded_blockers`, no plan is named.
@@ -26,7 +25,7 @@ from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
-"""The capacity is kept for a *capacity wait*: a migration or reservation that waits for room.
+"""The capacity is kept for a capacity wait.
 
 It is not named, because it may be another tenant's. The second argument is the field to blame.
 """

@@ -1,10 +1,7 @@
 """Decide when one request may use the resources that are kept for another.
 
-Keeping resources idle is pointless in two cases. Short work delays an overdue hold only a little.
+Keeping resources idle is pointless in two cases. Short work delays a hold only a little.
 And a request that could preempt or reclaim from the plan's owner would take them back anyway.
-
-A quota's *nominal* amount is its own share. Others may borrow it while it is idle, and it *reclaims*
-the amount by preempting them. A *grade* is a priority and subpriority in one number.
 
 These checks compare two requests. `core.preemption` chooses the actual victims.
 """

@@ -1,14 +1,7 @@
-"""Select the plans that a request must not delay.
+"""Select the plans that a request must not delay: those that `PlanKind` does not let it pass.
 
-A request respects:
-
-- Every other request's *claim*, which keeps what victims free for their preemptor.
-- The other plans of the requests that rank ahead of it.
-- The *wait holds*, which keep capacity for migrations and reservations. It may pass a hold whose wait it
-  outranks, unless that hold is a claim.
-
-With the rule `firm_claims`, there are two exceptions. A request that has a claim respects only other
-requests' claims, and `precedence` lets some requests pass an overdue hold.
+Without the rule `firm_claims`, only rank counts. A claim of its own then gives a request no precedence over
+other requests' plans, and neither does `precedence.may_pass`.
 """
 
 from __future__ import annotations

@@ -5,10 +5,10 @@ are the candidate start times. Ignoring reservations and plans, free resources n
 time, so bisection finds the first candidate that may work. The search then tries candidates in
 order, against what stays free throughout the request's run.
 
-An allocation without an end time is *open-ended*. The search may *await* such allocations: it assumes
-that they have ended. The result is then a hold, which keeps freed resources for the request until it
-expires. An overdue request may await any of them. With the rule `ranked_holds`, another request may await
-those of a lower priority and those that started after it was queued. Three measures keep holds useful:
+The search may *await* open-ended allocations: it assumes that they have ended. The result is then a
+hold, which keeps freed resources for the request until it expires. An overdue request may await any of
+them. With the rule `ranked_holds`, another request may await those of a lower priority and those that
+started after it was queued. Three measures keep holds useful:
 
 - Allocations that outlast a hold are not awaited again, so one that never ends idles resources
   only once.

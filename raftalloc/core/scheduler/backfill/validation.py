@@ -82,8 +82,8 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
 def _is_claim_in_progress(state: State, request_id: int) -> bool:
     """Return whether a preemptor is late only because `settle` has left work for its next call.
 
-    Its victims may have yet to end, or its members to start. Only a *firm* claim, one under the rule
-    `firm_claims`, is kept meanwhile.
+    Its victims may have yet to end, or its members to start. A claim is kept meanwhile only under
+    the rule `firm_claims`.
     """
     # Work is left if freed capacity has yet to be offered to the queue, or a timer is due.
     return state.has_firm_claim(request_id) and (

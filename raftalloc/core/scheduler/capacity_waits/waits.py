@@ -1,11 +1,11 @@
 """Rank the migrations and reservations that wait for capacity, and choose what is kept for them.
 
-A *wait hold* keeps capacity on chosen nodes from the requests that do not outrank the wait, so that
-small releases add up. It acts like a planned start. A migration that preempts has a *claim*: a hold
-on what its victims free, which no priority outranks. Their notices name its `claim_id`.
+A wait hold keeps capacity on chosen nodes from the requests that do not outrank the wait, so that
+small releases add up. It acts like a planned start. A migration that preempts has a claim on what
+its victims free, which no priority outranks. Their notices name its `claim_id`.
 
-A wait's *owner* is the allocation, reservation or template that needs the room. In the functions
-below, `need` is the wait as it would be recorded now, without a hold, and `old` is the stored one.
+In the functions below, `need` is the wait as it would be recorded now, without a hold, and `old` is
+the stored one.
 
 The hold goes where room is expected soonest. `keep_waiting` supposes that the work expected to end
 within a horizon has ended, and takes the shortest horizon at which the owner fits. Work without an

@@ -4,11 +4,10 @@ An overdue request ranks above every priority (`ageing`, `ranking.is_overdue`). 
 looks only at the first few buckets. This module looks at the whole queue, so that requests which
 cannot be planned hide no others.
 
-An *overtaker* is a request that is about to start before the overdue ones.
+In this module, the overtaker is the request that is about to start before the overdue ones.
 
-A *search* looks for a request's earliest start, and a *plan* keeps resources for that start. A *hold* is
-a plan that also waits for allocations without an end time. Only the *head* of a bucket of alike
-requests is planned. Plans leave capacity idle and searches cost time, so both are limited:
+Only the head of a bucket is planned. Plans leave capacity idle and searches cost time, so both are
+limited:
 
 - A request waits for its plan while earlier overdue requests have too many plans, in total or of
   its agent type, or, with the rule `bounded_holds`, while their plans cover too much of the nodes
@@ -16,7 +15,7 @@ requests is planned. Plans leave capacity idle and searches cost time, so both a
 - Searches pause while too many have recently failed.
 
 The limits on plans count only earlier requests, so they never hold back the oldest. They ignore
-*claims*, the plans of preemptors. Request IDs ascend with arrival, so a lower ID means earlier.
+claims. Request IDs ascend with arrival, so a lower ID means earlier.
 """
 
 from __future__ import annotations

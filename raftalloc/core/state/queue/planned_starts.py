@@ -90,8 +90,8 @@ class PlannedStarts:
     def consume(self, granted: Granted) -> tuple[str, ...]:
         """Remove the member closest to a grant from its request's plan; return its suppliers.
 
-        This serves the claim of an *array*: a request whose identical members start one by one. A
-        gang's members may differ, but they start together and the whole plan is dropped instead.
+        This serves the claim of an array, whose identical members start one by one. A gang's
+        members may differ, but they start together and the whole plan is dropped instead.
         """
         plan = self.by_id[granted.request_id]
         event = plan.event

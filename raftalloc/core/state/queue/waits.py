@@ -1,15 +1,9 @@
 """The migrations and reservations that wait for capacity. See `scheduler.capacity_waits.waits`.
 
-A *wait* records that its *owner*, an allocation that must move or a reservation, found no room. It
-takes one of three forms:
+A wait without suppliers only records what its owner needs. With suppliers, it has a plan: a wait hold,
+or a wait claim if its owner has victims.
 
-- Without suppliers, it keeps no capacity yet, and only records what the owner needs.
-- With suppliers, it has a *hold*: capacity freed on them is kept from the requests that do not
-  outrank the wait.
-- With a `claim_id` too, the hold is a *claim*, which no request may use. This is for a migration
-  that has preempted other allocations to make room.
-
-A claim thus has two IDs. `owner_id` is the running allocation that must move. `claim_id` is the
+A wait claim has two IDs. `owner_id` is the running allocation that must move. `claim_id` is the
 request that was built to search for victims, and their preemption notices name it as the preemptor.
 """
 

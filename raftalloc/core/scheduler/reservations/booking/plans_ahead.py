@@ -1,18 +1,14 @@
 """Keep a new reservation from taking the resources that are kept for waiting work.
 
-A stream of reservations could otherwise starve that work. A *plan* is a `PlannedStart`: capacity on
-certain nodes and providers that is kept for a pending request from a given time. A reservation respects:
+A stream of reservations could otherwise starve that work. A reservation respects:
 
-- The plan of an *overdue* request, which ranks above every priority. With the rule `ranked_holds`, also
-  that of a request of a higher priority that has waited for an ageing interval.
-- With the rule `booking_precedence`, a *claim*: the plan that keeps what victims free for the request
-  that preempts them. Without that rule, a claim counts only if its request is overdue.
-- The *wait holds* that `waits.holds_ahead` selects. These keep capacity for migrations and
-  reservations that have found no room.
+- The plan of an overdue request. With the rule `ranked_holds`, also that of a request of a higher priority
+  that has waited for an ageing interval.
+- With the rule `booking_precedence`, any request's claim.
+- The wait holds and wait claims that `waits.holds_ahead` selects.
 
-The first two count only if the request's priority is at least the reservation's. All other plans are
-ignored. Below, `_plans` holds the first two sorts and `_wait_holds` the third. A wait hold is a claim
-too if its owner has preempted for it.
+The first two count only if the request's priority is at least the reservation's. Below, `_plans` holds
+the first two sorts and `_wait_holds` the third.
 """
 
 from __future__ import annotations
