@@ -9,7 +9,8 @@ admits pending requests. Rejections are return values and are also recorded as e
 
 holds byte for byte on every replica, and queries can run against any retained log index.
 
-Start with `machine`. Beside it, `settle` runs the timers and `invariants` checks a state. The other layers, highest first:
+Start with `machine`. Beside it, `settle` runs the timers and `invariants` checks a state. The other
+layers, highest first:
 
     query       read-only views and explanations
     codec       serialization of entries, events and snapshots
