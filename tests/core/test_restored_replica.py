@@ -200,7 +200,8 @@ def test_order_of_requeued_victims_does_not_depend_on_cached_blockers(rules):
     harness.submit(allocate("rich", cpu=5, count=2, priority=c.HIGH, wait_ms=HOUR))
     harness.submit(allocate("b", cpu=1, **low))
     harness.advance(SECOND)
-    assert harness.values(Granted, "agent_id")[-2:] == ["rich", "small"]
+    last = "b" if RULES[rules].screened_buckets else "small"
+    assert harness.values(Granted, "agent_id")[-2:] == ["rich", last]
 
 
 @all_rules
