@@ -16,7 +16,7 @@ from raftalloc.client.model.budgets import (
 )
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.client.model.quotas import node_from_usage
+from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.model.results import QuotaUsage, parents_first
 from raftalloc.client.stubs import quotas
 from raftalloc.manager.base import ManagerBase
@@ -91,13 +91,13 @@ class QuotaMixin(ManagerBase):
         }
         changes |= {"weight": weight} if parse_weight(weight) else {}
         await self._connect().flush_limiters()
-        node, known = await quotas.prepare_update(self.client.quotas, name, changes)
-        before = node_from_usage(known, name)
-        if rules or node.allowance != before.allowance:
-            response = await quotas.apply_node(self.client.quotas, node)
+        quota, known = await quotas.prepare_update(self.client.quotas, name, changes)
+        before = definition_from_usage(known, name)
+        if rules or quota.allowance != before.allowance:
+            response = await quotas.apply_definition(self.client.quotas, quota)
         else:  # SetQuota keeps the other settings, so it cannot conflict with a concurrent update.
             request = quotas_pb2.SetQuotaRequest(
-                agent_type=name, parent=node.parent, limits=node.limits, weight=node.weight
+                agent_type=name, parent=quota.parent, limits=quota.limits, weight=quota.weight
             )
             response = await self.client.quotas.set_quota(request)
         if not parent and before.parent not in ("", "root"):
@@ -107,7 +107,7 @@ class QuotaMixin(ManagerBase):
                 before.parent,
             )
         self._connect().refresh_limiters("")
-        await self._warn_about_kinds(node)
+        await self._warn_about_kinds(quota)
         return QuotaUsage(response.quota)
 
     async def update_quota(
@@ -137,11 +137,11 @@ class QuotaMixin(ManagerBase):
         await self._connect().flush_limiters()
         response = await quotas.merge_quota(self.client.quotas, name, changes)
         self._connect().refresh_limiters("")
-        await self._warn_about_kinds(node_from_usage(response.quota, name))
+        await self._warn_about_kinds(definition_from_usage(response.quota, name))
         return QuotaUsage(response.quota)
 
-    async def _warn_about_kinds(self, node: quotas_pb2.QuotaNode) -> None:
-        for warning in await quotas.check_kinds(self.client.usage, [node]):
+    async def _warn_about_kinds(self, quota: quotas_pb2.QuotaNode) -> None:
+        for warning in await quotas.check_kinds(self.client.usage, [quota]):
             _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:

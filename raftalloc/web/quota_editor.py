@@ -13,7 +13,7 @@ from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.budgets import find_caps, format_budgets
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
-from raftalloc.client.model.quotas import node_from_usage
+from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs.quotas import prepare_merge
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import format_quantity
@@ -35,9 +35,9 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
     """Return a quota's usage, its settings as display rows, and its form."""
     request = parse_message(arguments, quotas_pb2.GetQuotaUsageRequest)
     usage = (await client.quotas.get_quota_usage(request)).quota
-    node = node_from_usage(usage, usage.agent_type)
-    allowance = node.allowance
-    caps = find_caps(node)
+    quota = definition_from_usage(usage, usage.agent_type)
+    allowance = quota.allowance
+    caps = find_caps(quota)
     form = {
         "parent": usage.parent,
         "weight": f"{usage.weight / 1000:.15g}",
@@ -45,7 +45,7 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
     }
     present = {field.name: value for field, value in allowance.ListFields()}
     form |= {key: str(present[key]) for key in _COUNT_KEYS if key in present}
-    tables = {"limits": node.limits, **{key: getattr(allowance, key) for key in _AMOUNT_KEYS}}
+    tables = {"limits": quota.limits, **{key: getattr(allowance, key) for key in _AMOUNT_KEYS}}
     for key, amounts in tables.items():
         form |= {f"{key}/{kind}": format_quantity(kind, amounts[kind]) for kind in amounts}
     budgets = format_budgets(each for each in allowance.budgets if each not in caps)
@@ -58,21 +58,21 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
 async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object]:
     """Return `(setting, before, after)` for each change, and the new bounds that usage exceeds."""
     request, before = await _prepare(client, arguments)
-    known = set(_find_excess(node_from_usage(before, before.agent_type), before))
+    known = set(_find_excess(definition_from_usage(before, before.agent_type), before))
     return {
         "changes": [row[1:] for row in diff_quotas(request, {before.agent_type: before})],
         "warnings": [each for each in _find_excess(request.nodes[0], before) if each not in known],
     }
 
 
-def _find_excess(node: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> Iterator[str]:
-    """Describe each bound of `node` that is below the current usage."""
-    rules = node.allowance
+def _find_excess(quota: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> Iterator[str]:
+    """Describe each bound of `quota` that is below the current usage."""
+    rules = quota.allowance
     for each in usage.kinds:
         kind = each.kind
         bounds = {}
-        if kind in node.limits:
-            bounds["limit"] = node.limits[kind]
+        if kind in quota.limits:
+            bounds["limit"] = quota.limits[kind]
         if kind in rules.borrowing_limits:
             of_children = each.nominal - usage.allowance.nominal.get(kind, 0)
             nominal = of_children + rules.nominal.get(kind, 0)
@@ -104,14 +104,14 @@ async def _prepare(
     name = take_text(arguments, "name")
     settings = _parse_form(take_texts(arguments, "changes"))
     version = parse_message(arguments, quotas_pb2.QuotaNode).version
-    node, before = await prepare_merge(client.quotas, name, settings)
+    quota, before = await prepare_merge(client.quotas, name, settings)
     if before.version != version:
         raise Rejected(
             "QUOTA_CHANGED",
             f"quota {name} has changed since this form was opened",
             remedy="close the form and edit the quota again",
         )
-    return quotas_pb2.ApplyQuotasRequest(nodes=[node]), before
+    return quotas_pb2.ApplyQuotasRequest(nodes=[quota]), before
 
 
 def _parse_form(changes: dict[str, str]) -> dict[str, Any]:

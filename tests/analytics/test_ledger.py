@@ -105,8 +105,8 @@ def migration_overlap(log, from_ms: int) -> Counter:
 def test_budget_spending_equals_ledger_debits(seed: int):
     walk, rng = Walk(replicas=None), SeededRandom(seed)
     log = walk.harness.history
-    nodes = tuple(QuotaNode(name, parent, allowance=HUGE_BUDGETS) for name, parent in TREE)
-    walk.batch.append(CommandEnvelope(ApplyQuotas(nodes)))
+    definitions = tuple(QuotaNode(name, parent, allowance=HUGE_BUDGETS) for name, parent in TREE)
+    walk.batch.append(CommandEnvelope(ApplyQuotas(definitions)))
     walk.setup(rng)
     actions = (
         *[walk.allocate] * 4, *[walk.change_allocation] * 3, *[walk.advance] * 2, walk.advance_to_deadline,

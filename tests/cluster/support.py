@@ -146,11 +146,11 @@ async def lose_disk_and_replace(client: Client, cluster: LocalCluster, directory
     assert not (await cluster.status("n3")).without_seat
 
 
-async def register_node_and_quota(client: Client, node: quotas_pb2.QuotaNode) -> None:
+async def register_node_and_quota(client: Client, quota: quotas_pb2.QuotaNode) -> None:
     await client.fleet.register_node(
         fleet_pb2.RegisterNodeRequest(node_id="m1", capacity={"cpu": 100_000}, static=True)
     )
-    await client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+    await client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[quota]))
 
 
 async def watch_events(client: Client, *types: str) -> AsyncGenerator[events_pb2.Event]:

@@ -15,9 +15,9 @@ from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
 
-def with_quotas(*nodes: QuotaNode) -> Harness:
+def with_quotas(*definitions: QuotaNode) -> Harness:
     harness = Harness(oracle=True)
-    harness.submit_at(1000, node("n1", cpu=900_000), ApplyQuotas(nodes))
+    harness.submit_at(1000, node("n1", cpu=900_000), ApplyQuotas(definitions))
     return harness
 
 

@@ -141,12 +141,12 @@ def test_unused_entitlement_passes_to_siblings(harness):
 
 def test_borrowing_and_lending_limits_bound_entitlement(harness):
     harness.submit_at(1000, node("n1", cpu=12_000))
-    nodes = (
+    definitions = (
         with_nominal("a", nominal=4_000, borrowing=1_000),
         with_nominal("b", nominal=4_000),
         with_nominal("c", nominal=4_000, lending=1_000),
     )
-    harness.submit_at(1000, commands.ApplyQuotas((*nodes, with_nominal("root", nominal=0))))
+    harness.submit_at(1000, commands.ApplyQuotas((*definitions, with_nominal("root", nominal=0))))
     for name in ("a", "b"):
         harness.submit_at(1001, allocate(name, count=20, wait_ms=90_000, cpu=1000))
     # c is idle, but lends only 1 of its 4 cores.

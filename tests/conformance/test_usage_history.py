@@ -31,25 +31,25 @@ FIGURE_3 = {
 }
 
 
-def nodes_of(tree: dict[Any, Any], parent: str = "root") -> list[tuple[QuotaNode, int]]:
+def quotas_of(tree: dict[Any, Any], parent: str = "root") -> list[tuple[QuotaNode, int]]:
     """Return the quotas with their intended usage, which is set on the leaves."""
     found = []
     for (name, weight), below in tree.items():
         used = 0 if isinstance(below, dict) else below
         found.append((QuotaNode(name, parent, weight=weight * 1000), used))
-        found += nodes_of(below, name) if isinstance(below, dict) else []
+        found += quotas_of(below, name) if isinstance(below, dict) else []
     return found
 
 
 def with_history(tree: dict[Any, Any]) -> Harness:
     """Simulate a day in which each user held its cores for an hour and then released them."""
     harness = Harness()
-    nodes = nodes_of(tree)
+    definitions = quotas_of(tree)
     harness.submit_at(
         DAY, commands.SetQueue(order=commands.FAIR_TREE, reset=DAILY), node("n1", cpu=1_000_000)
     )
-    harness.submit_at(DAY, commands.ApplyQuotas(tuple(quota for quota, _ in nodes)))
-    for quota, used in nodes:
+    harness.submit_at(DAY, commands.ApplyQuotas(tuple(quota for quota, _ in definitions)))
+    for quota, used in definitions:
         if used:
             harness.submit_at(DAY, allocate(quota.name, cpu=1000 * used, duration_ms=HOUR))
     harness.submit_at(DAY + 2 * HOUR, commands.Tick())

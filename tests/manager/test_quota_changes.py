@@ -53,7 +53,7 @@ def test_concurrent_updates_lose_nothing(session):
         stale, _ = await quotas.prepare_merge(manager.client.quotas, "a", {"limits": {"gpu": 1}})
         await manager.set_quota("a", {"cpu": 1})
         with pytest.raises(Rejected) as caught:
-            await quotas.apply_node(manager.client.quotas, stale)
+            await quotas.apply_definition(manager.client.quotas, stale)
         assert caught.value.code == "QUOTA_CHANGED"
         kinds = ("memory", "gpu", "cache", "network")
         await asyncio.gather(*(manager.update_quota("a", {kind: 1}) for kind in kinds))

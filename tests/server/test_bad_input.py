@@ -29,8 +29,8 @@ Allocation = types_pb2.Allocation
 HOSTILE_SECONDS_MAX = 0.5
 
 
-def tree(*nodes: quotas_pb2.QuotaNode) -> quotas_pb2.ApplyQuotasRequest:
-    return quotas_pb2.ApplyQuotasRequest(nodes=nodes)
+def tree(*definitions: quotas_pb2.QuotaNode) -> quotas_pb2.ApplyQuotasRequest:
+    return quotas_pb2.ApplyQuotasRequest(nodes=definitions)
 
 
 BAD = [
@@ -215,8 +215,8 @@ def test_a_huge_budget_is_listed_and_never_runs_out(tmp_path, run):
                 period=quotas_pb2.Budget.PERIOD_ROLLING,
                 length_ms=86_400_000,
             )
-            node = quotas_pb2.QuotaNode(name="a", allowance=quotas_pb2.Allowance(budgets=[budget]))
-            await call_rpc(transport, "Quotas/ApplyQuotas", tree(node))
+            quota = quotas_pb2.QuotaNode(name="a", allowance=quotas_pb2.Allowance(budgets=[budget]))
+            await call_rpc(transport, "Quotas/ApplyQuotas", tree(quota))
             await call_rpc(
                 transport, "Allocator/Allocate", allocate_request(resources={"cpu": 100})
             )

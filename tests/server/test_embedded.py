@@ -305,11 +305,11 @@ def test_quotas_are_set_charged_listed_and_deleted(tmp_path, run):
             spec = quotas_pb2.Allowance(
                 nominal={"cpu": 500}, borrowing_limits={"cpu": 600}, soft=False
             )
-            node = quotas_pb2.QuotaNode(name="a", allowance=spec, version=usage.quota.version)
+            quota = quotas_pb2.QuotaNode(name="a", allowance=spec, version=usage.quota.version)
             root = quotas_pb2.QuotaNode(
                 name="root", allowance=quotas_pb2.Allowance(nominal={"cpu": 2_000})
             )
-            change = quotas_pb2.ApplyQuotasRequest(nodes=[node, root])
+            change = quotas_pb2.ApplyQuotasRequest(nodes=[quota, root])
             assert (await call_rpc(transport, "Quotas/ApplyQuotas", change)).changed == 2
             assert (
                 await expect_rejection(transport, "Quotas/ApplyQuotas", change)

@@ -213,14 +213,14 @@ def implied_limit(cap: quotas_pb2.Budget) -> int:
     return cap.amount_unit_s * 1000 // rate_period_ms(cap.kind)
 
 
-def find_caps(node: quotas_pb2.QuotaNode) -> list[quotas_pb2.Budget]:
+def find_caps(quota: quotas_pb2.QuotaNode) -> list[quotas_pb2.Budget]:
     """Return the budgets that were set as limits. Their implied limit tells them from the rest."""
     return [
         budget
-        for budget in node.allowance.budgets
+        for budget in quota.allowance.budgets
         if rate_period_ms(budget.kind)
         and budget.at_zero == Budget.AT_ZERO_PREEMPT
-        and node.limits.get(budget.kind) == implied_limit(budget)
+        and quota.limits.get(budget.kind) == implied_limit(budget)
     ]
 
 

@@ -21,15 +21,15 @@ def diff_quotas(
     request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName
 ) -> Iterator[tuple[str, str, str, str]]:
     """Yield `(quota, setting, before, after)` for each setting the request would change."""
-    for node in request.nodes:
-        before = current.get(node.name)
+    for quota in request.nodes:
+        before = current.get(quota.name)
         if before is None or before.implicit:
-            yield node.name, "quota", "-", "new"
+            yield quota.name, "quota", "-", "new"
         old = _current_settings(before)
-        new = _proposed_settings(node, before)
+        new = _proposed_settings(quota, before)
         for setting in dict.fromkeys((*old, *new)):
             if old.get(setting, "-") != new.get(setting, "-"):
-                yield node.name, setting, old.get(setting, "-"), new.get(setting, "-")
+                yield quota.name, setting, old.get(setting, "-"), new.get(setting, "-")
     for deletion in request.deleted:
         yield deletion.name, "quota", "exists" if deletion.name in current else "-", "deleted"
 
@@ -43,13 +43,13 @@ def _current_settings(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
 
 
 def _proposed_settings(
-    node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
+    quota: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
 ) -> dict[str, str]:
     current_weight = before.weight if before is not None else 1000
-    weight = node.weight if node.HasField("weight") else current_weight
-    parent = node.parent or ("-" if node.name == "root" else "root")
+    weight = quota.weight if quota.HasField("weight") else current_weight
+    parent = quota.parent or ("-" if quota.name == "root" else "root")
     settings = {"parent": parent, "weight": f"{weight / 1000:.15g}"}
-    return {**settings, **_setting_rows(dict(node.limits), node.allowance)}
+    return {**settings, **_setting_rows(dict(quota.limits), quota.allowance)}
 
 
 def format_settings(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:

@@ -43,21 +43,21 @@ def parse_quota_node(
 
     Raises `InvalidRequest` for `<path>.<key>`.
     """
-    node = quotas_pb2.QuotaNode(name=name, allowance=defaults)
-    update_quota_node(node, section, path=path)
-    return node
+    quota = quotas_pb2.QuotaNode(name=name, allowance=defaults)
+    update_quota_node(quota, section, path=path)
+    return quota
 
 
 def update_quota_node(
-    node: quotas_pb2.QuotaNode, settings: Mapping[str, Any], *, path: str = ""
+    quota: quotas_pb2.QuotaNode, settings: Mapping[str, Any], *, path: str = ""
 ) -> None:
     """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
     prefix = f"{path}." if path else ""
     caps = parse_caps(settings.get("limits"), field=f"{prefix}limits")
-    old_caps = find_caps(node)
+    old_caps = find_caps(quota)
     if "limits" in settings:
         for cap in old_caps:
-            node.allowance.budgets.remove(cap)
+            quota.allowance.budgets.remove(cap)
     for key, value in settings.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
@@ -66,34 +66,34 @@ def update_quota_node(
                 remedy += f"; to limit a custom resource kind, use max_{key}"
             raise InvalidRequest(field, "is not a quota setting", remedy)
         if key == "parent":
-            node.parent = _parse_name(field, value)
+            quota.parent = _parse_name(field, value)
         elif key == "weight":
-            node.weight = parse_weight(value)
+            quota.weight = parse_weight(value)
         elif key == "limits":
             amounts = (
                 {kind: amount for kind, amount in by_kind(value, field).items() if kind not in caps}
                 if caps
                 else value
             )
-            _replace(node.limits, parse_limits(amounts, field=field))
+            _replace(quota.limits, parse_limits(amounts, field=field))
         else:
             spec = _BY_KEY[key]
             parse = _PARSERS[spec.type]
             if key == "workflow_budgets":
                 parse = partial(parse, per_workflow=True)
             update = quotas_pb2.Allowance(**{spec.name: parse(value, field=field)})
-            node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
-            node.allowance.MergeFrom(update)
+            quota.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
+            quota.allowance.MergeFrom(update)
     if "budgets" in settings and "limits" not in settings:
         for cap in old_caps:
-            if _same_period(node.allowance, cap) is None:
-                node.allowance.budgets.append(cap)
+            if _same_period(quota.allowance, cap) is None:
+                quota.allowance.budgets.append(cap)
     for kind, cap in caps.items():
-        node.limits[kind] = implied_limit(cap)
-        if _put_budget(node.allowance, cap) and "budgets" in settings:
+        quota.limits[kind] = implied_limit(cap)
+        if _put_budget(quota.allowance, cap) and "budgets" in settings:
             problem = "has the same period as one of the budgets"
             raise InvalidRequest(f"{prefix}limits.{kind}", problem, "remove one of them")
-    if node.allowance.burst and not node.allowance.burst_ms:
+    if quota.allowance.burst and not quota.allowance.burst_ms:
         raise InvalidRequest(
             f"{prefix}burst_period",
             "is required when a burst is set",
@@ -101,7 +101,7 @@ def update_quota_node(
         )
 
 
-def merge_quota_node(node: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) -> None:
+def merge_quota_node(quota: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) -> None:
     """Like `update_quota_node`, but keep the kinds and rules that a non-empty table does not name.
 
     An entry of None or "none" is removed.
@@ -111,28 +111,28 @@ def merge_quota_node(node: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) ->
         for key, value in settings.items()
         if key in _TABLES and hasattr(value, "items") and value
     }
-    update_quota_node(node, {key: settings[key] for key in settings if key not in tables})
+    update_quota_node(quota, {key: settings[key] for key in settings if key not in tables})
     for key, table in tables.items():
         parse = parse_budget_kind if key.endswith("budgets") else parse_kind
         entries = table if key == "adjustments" else by_kind(table, key, parse)
         added = {name: value for name, value in entries.items() if not _is_none(value)}
         patch = parse_quota_node("", {key: added})
         for name in entries:
-            _remove_entry(node, key, name)
+            _remove_entry(quota, key, name)
         for budget in patch.allowance.budgets:
-            _put_budget(node.allowance, budget)
+            _put_budget(quota.allowance, budget)
         del patch.allowance.budgets[:]
-        node.MergeFrom(patch)
+        quota.MergeFrom(patch)
 
 
 def _is_none(value: object) -> bool:
     return value is None or value == ["none"] or bool(find_keyword(value, ("none",)))
 
 
-def _remove_entry(node: quotas_pb2.QuotaNode, key: str, name: str) -> None:
+def _remove_entry(quota: quotas_pb2.QuotaNode, key: str, name: str) -> None:
     """Remove one kind or rule from a table. A cap counts as a limit, though stored as a budget."""
-    allowance = node.allowance
-    caps = find_caps(node)
+    allowance = quota.allowance
+    caps = find_caps(quota)
     if key == "adjustments":
         for rule in [each for each in allowance.adjustments if each.name == name]:
             allowance.adjustments.remove(rule)
@@ -144,34 +144,34 @@ def _remove_entry(node: quotas_pb2.QuotaNode, key: str, name: str) -> None:
             if budget.kind == name and (budget in caps) == (key == "limits"):
                 allowance.budgets.remove(budget)
         if key == "limits":
-            node.limits.pop(name, None)
+            quota.limits.pop(name, None)
     else:
         getattr(allowance, key).pop(name, None)
 
 
-def subtype_warnings(node: quotas_pb2.QuotaNode, offered: Collection[str]) -> Iterator[str]:
+def subtype_warnings(quota: quotas_pb2.QuotaNode, offered: Collection[str]) -> Iterator[str]:
     """Describe the limits that have no effect because the fleet offers only subtypes of their kind."""
-    allowance = node.allowance
-    limited = {*node.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
+    allowance = quota.allowance
+    limited = {*quota.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
     for kind in sorted(limited.difference(offered)):
         uncovered = [
             each for each in offered if each.startswith(f"{kind}.") and each not in limited
         ]
         if uncovered:
             yield (
-                f"quota {node.name}: the limit on {kind} does not cover {', '.join(uncovered)}, "
+                f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}, "
                 f"and nothing offers plain {kind}; set a limit on each subtype"
             )
 
 
-def model_warnings(node: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:
+def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:
     """Describe the amounts that have no effect because the fleet has no GPU of their model."""
-    allowance = node.allowance
-    for kind in sorted({*node.limits, *allowance.nominal, *allowance.agent_limits}):
+    allowance = quota.allowance
+    for kind in sorted({*quota.limits, *allowance.nominal, *allowance.agent_limits}):
         name = kind.removeprefix(MODEL_PREFIX)
         if name != kind and not any(covers(name, model) for model in models):
             known = f"the models are {', '.join(map(show, models))}" if models else "it has no GPUs"
-            yield f"quota {node.name}: {kind} matches no card in the fleet; {known}"
+            yield f"quota {quota.name}: {kind} matches no card in the fleet; {known}"
 
 
 def keep_delegation_flags(old: quotas_pb2.Allowance, new: quotas_pb2.Allowance) -> None:
@@ -186,7 +186,7 @@ def api_name(key: str) -> str:
     return _BY_KEY[key].name if key in _BY_KEY else key
 
 
-def node_from_usage(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
+def definition_from_usage(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
     """Return a quota's current settings and version, or an empty child of root if absent."""
     if usage is None:
         return quotas_pb2.QuotaNode(name=name, version=0)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.quotas import (
+    definition_from_usage,
     merge_quota_node,
     model_warnings,
-    node_from_usage,
     subtype_warnings,
     update_quota_node,
 )
@@ -29,21 +29,21 @@ async def merge_quota(
     """Change only the named kinds and settings of an existing quota, retrying after a conflict."""
     attempts_left = _MERGE_ATTEMPTS
     while True:
-        node, _ = await prepare_merge(quotas, name, settings)
+        quota, _ = await prepare_merge(quotas, name, settings)
         attempts_left -= 1
         try:
-            return await apply_node(quotas, node)
+            return await apply_definition(quotas, quota)
         except Rejected as error:
             if error.code != "QUOTA_CHANGED" or not attempts_left:
                 raise
 
 
-async def apply_node(
-    quotas: QuotasService, node: quotas_pb2.QuotaNode
+async def apply_definition(
+    quotas: QuotasService, quota: quotas_pb2.QuotaNode
 ) -> quotas_pb2.SetQuotaResponse:
-    """Apply a prepared node and return the quota's new state."""
-    response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
-    usage = await _fetch_usage(quotas, node.name)
+    """Apply a prepared definition and return the quota's new state."""
+    response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[quota]))
+    usage = await _fetch_usage(quotas, quota.name)
     return quotas_pb2.SetQuotaResponse(quota=usage, index=response.index)
 
 
@@ -54,9 +54,11 @@ async def put_adjustment(
 
     Raises `InvalidRequest`, or `Rejected` with UNKNOWN_QUOTA, QUOTA_CHANGED or LIMIT_REACHED.
     """
-    node = await _fetch_node(quotas, name)
-    kept = [adjustment for adjustment in node.allowance.adjustments if adjustment.name != rule.name]
-    return await _replace_adjustments(quotas, node, [*kept, rule])
+    quota = await _fetch_definition(quotas, name)
+    kept = [
+        adjustment for adjustment in quota.allowance.adjustments if adjustment.name != rule.name
+    ]
+    return await _replace_adjustments(quotas, quota, [*kept, rule])
 
 
 async def remove_adjustment(
@@ -66,28 +68,28 @@ async def remove_adjustment(
 
     Raises `InvalidRequest` if the rule does not exist, or `Rejected` as `put_adjustment` does.
     """
-    node = await _fetch_node(quotas, name)
-    kept = [adjustment for adjustment in node.allowance.adjustments if adjustment.name != rule]
-    if len(kept) == len(node.allowance.adjustments):
+    quota = await _fetch_definition(quotas, name)
+    kept = [adjustment for adjustment in quota.allowance.adjustments if adjustment.name != rule]
+    if len(kept) == len(quota.allowance.adjustments):
         known = ", ".join(adjustment.name for adjustment in kept)
         remedy = f"use one of {known}" if known else "the quota has no rules"
         raise InvalidRequest("rule", f"quota {name} has no rule {rule!r:.40}", remedy)
-    return await _replace_adjustments(quotas, node, kept)
+    return await _replace_adjustments(quotas, quota, kept)
 
 
-async def _fetch_node(quotas: QuotasService, name: str) -> quotas_pb2.QuotaNode:
+async def _fetch_definition(quotas: QuotasService, name: str) -> quotas_pb2.QuotaNode:
     response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
     require_known_settings(f"quota {name}", response.quota.allowance)
-    return node_from_usage(response.quota, name)
+    return definition_from_usage(response.quota, name)
 
 
 async def _replace_adjustments(
-    quotas: QuotasService, node: quotas_pb2.QuotaNode, rules: Sequence[quotas_pb2.Adjustment]
+    quotas: QuotasService, quota: quotas_pb2.QuotaNode, rules: Sequence[quotas_pb2.Adjustment]
 ) -> quotas_pb2.SetQuotaResponse:
-    del node.allowance.adjustments[:]
-    node.allowance.adjustments.extend(rules)
+    del quota.allowance.adjustments[:]
+    quota.allowance.adjustments.extend(rules)
     try:
-        return await apply_node(quotas, node)
+        return await apply_definition(quotas, quota)
     except InvalidRequest as error:
         # The caller passed a single rule, so remove the list position from the field path.
         _, inside, term = error.field.partition("].allowance.adjustments[")
@@ -98,28 +100,28 @@ async def _replace_adjustments(
 async def prepare_update(
     quotas: QuotasService, name: str, settings: Mapping[str, Any]
 ) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
-    """Return the updated node, without applying it, and the current usage (None if new)."""
+    """Return the updated definition, without applying it, and the current usage (None if new)."""
     known = await _fetch_usage(quotas, name)
-    node = node_from_usage(known, name)
+    quota = definition_from_usage(known, name)
     if known is None or known.implicit:
-        node.allowance.MergeFrom(await fetch_defaults(quotas))
-    require_known_settings(f"quota {name}", node)
-    update_quota_node(node, settings)
-    return node, known
+        quota.allowance.MergeFrom(await fetch_defaults(quotas))
+    require_known_settings(f"quota {name}", quota)
+    update_quota_node(quota, settings)
+    return quota, known
 
 
 async def prepare_merge(
     quotas: QuotasService, name: str, settings: Mapping[str, Any]
 ) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage]:
-    """Return the merged node, without applying it, and the current usage."""
+    """Return the merged definition, without applying it, and the current usage."""
     response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
-    node = node_from_usage(response.quota, name)
+    quota = definition_from_usage(response.quota, name)
     if response.quota.implicit:
-        node.parent = response.quota.parent
-        node.allowance.MergeFrom(response.defaults)
-    require_known_settings(f"quota {name}", node)
-    merge_quota_node(node, settings)
-    return node, response.quota
+        quota.parent = response.quota.parent
+        quota.allowance.MergeFrom(response.defaults)
+    require_known_settings(f"quota {name}", quota)
+    merge_quota_node(quota, settings)
+    return quota, response.quota
 
 
 async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
@@ -138,7 +140,9 @@ async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
     return (await quotas.get_quota_usage(request)).defaults
 
 
-async def check_kinds(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]) -> list[str]:
+async def check_kinds(
+    usage: UsageService, definitions: Iterable[quotas_pb2.QuotaNode]
+) -> list[str]:
     """Return a warning for each limit on an absent GPU model, or on a kind that has only subtypes."""
     try:
         fleet = await usage.utilization()
@@ -147,8 +151,8 @@ async def check_kinds(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]
     offered = [kind.kind for kind in fleet.kinds if kind.capacity]
     return [
         warning
-        for node in nodes
-        for warning in (*subtype_warnings(node, offered), *model_warnings(node, fleet.gpu_models))
+        for quota in definitions
+        for warning in (*subtype_warnings(quota, offered), *model_warnings(quota, fleet.gpu_models))
     ]
 
 

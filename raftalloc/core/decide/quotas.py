@@ -190,12 +190,12 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
         return rejection
     count = 0
     parents_first = sorted(
-        tree.changed.values(), key=lambda node: _count_proposed_ancestors(tree, node.name)
+        tree.changed.values(), key=lambda quota: _count_proposed_ancestors(tree, quota.name)
     )
-    for node in parents_first:
-        event = _build_set_event(state, node, tree.parents[node.name])
+    for quota in parents_first:
+        event = _build_set_event(state, quota, tree.parents[quota.name])
         if event is not None:
-            yield from _end_replaced_adjustments(state, node)
+            yield from _end_replaced_adjustments(state, quota)
             yield event
             count += 1
     deleted_names = [name for name, _ in command.deleted]
@@ -223,16 +223,16 @@ def current_quota_node(state: State, name: str) -> QuotaNode | None:
     )
 
 
-def with_adjustment(node: QuotaNode, rule: Adjustment) -> QuotaNode:
-    """Return `node` with an adjustment rule added, replacing any of the same name."""
-    others = (other for other in node.allowance.adjustments if other.name != rule.name)
-    spec = replace(node.allowance, adjustments=(*others, rule))
-    return replace(node, allowance=spec, version=ANY_VERSION)
+def with_adjustment(quota: QuotaNode, rule: Adjustment) -> QuotaNode:
+    """Return `quota` with an adjustment rule added, replacing any of the same name."""
+    others = (other for other in quota.allowance.adjustments if other.name != rule.name)
+    spec = replace(quota.allowance, adjustments=(*others, rule))
+    return replace(quota, allowance=spec, version=ANY_VERSION)
 
 
 def _referenced_kinds(command: ApplyQuotas) -> list[str]:
-    kinds = [kind for node in command.nodes for kind, _ in node.limits]
-    kinds += [kind for node in command.nodes for kind in node.allowance.kinds]
+    kinds = [kind for quota in command.nodes for kind, _ in quota.limits]
+    kinds += [kind for quota in command.nodes for kind in quota.allowance.kinds]
     return list(dict.fromkeys(kinds))
 
 
@@ -254,16 +254,16 @@ def _tree_after(state: State, command: ApplyQuotas) -> _ProposedTree:
         for row in quotas.rows_in_order()
         if quotas.names[row] not in deleted
     }
-    changed = {node.name: node for node in command.nodes}
-    for name, node in changed.items():
-        parents[name] = _requested_parent(name, node.parent)
+    changed = {quota.name: quota for quota in command.nodes}
+    for name, quota in changed.items():
+        parents[name] = _requested_parent(name, quota.parent)
     return _ProposedTree(parents, changed)
 
 
 def _check_versions(state: State, command: ApplyQuotas) -> Rejection | None:
     """Reject the change if a quota was modified concurrently."""
     quotas = state.quotas
-    expected = [(node.name, node.version) for node in command.nodes] + list(command.deleted)
+    expected = [(quota.name, quota.version) for quota in command.nodes] + list(command.deleted)
     for name, version in expected:
         row = quotas.row(name)
         current = quotas.versions.get(row, 0)
@@ -275,8 +275,8 @@ def _check_versions(state: State, command: ApplyQuotas) -> Rejection | None:
 
 def _check_structure(tree: _ProposedTree) -> Rejection | None:
     """Reject missing parents, cycles and excessive depth."""
-    for name, node in tree.changed.items():
-        if name == ROOT and node.parent:
+    for name, quota in tree.changed.items():
+        if name == ROOT and quota.parent:
             return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
         if tree.parents[name] and tree.parents[name] not in tree.parents:
             return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
@@ -356,8 +356,8 @@ def _check_nominal_totals(
         if column >= 0:
             nominal = np.maximum(quotas.lending.nominal[:, column], 0)  # Negative means not set.
             nominal_totals[kind] = exact_sum(nominal) - exact_sum(nominal[replaced_rows])
-    for node in tree.changed.values():
-        for kind, amount in node.allowance.nominal:
+    for quota in tree.changed.values():
+        for kind, amount in quota.allowance.nominal:
             nominal_totals[kind] += amount
             if nominal_totals[kind] > FLEET_AMOUNT_MAX:
                 limit = ((f"limit.{kind}", FLEET_AMOUNT_MAX),)
@@ -371,18 +371,18 @@ def _rules_after(state: State, command: ApplyQuotas) -> int:
         state.quotas.names[row]: len(quota_rules)
         for row, quota_rules in state.quotas.adjustments.rules.items()
     }
-    rules |= {node.name: len(node.allowance.adjustments) for node in command.nodes}
+    rules |= {quota.name: len(quota.allowance.adjustments) for quota in command.nodes}
     return sum(rules.values()) - sum(rules.get(name, 0) for name, _ in command.deleted)
 
 
-def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
+def _end_replaced_adjustments(state: State, quota: QuotaNode) -> Iterator[AdjustmentEnded]:
     """End the active adjustments whose rules are removed or changed."""
     adjustments = state.quotas.adjustments
-    row = state.quotas.row(node.name)
+    row = state.quotas.row(quota.name)
     for rule in adjustments.rules.get(row, ()):
         active = adjustments.activation(row, rule.name)
         # `steps` is how many times the rule has been applied to the values now in force.
-        if active and active.steps and rule not in node.allowance.adjustments:
+        if active and active.steps and rule not in quota.allowance.adjustments:
             yield adjustment.build_end_event(state, row, rule, REPLACED)
 
 
@@ -395,18 +395,18 @@ def _count_proposed_ancestors(tree: _ProposedTree, name: str) -> int:
     return depth
 
 
-def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
+def _build_set_event(state: State, quota: QuotaNode, parent: str) -> QuotaSet | None:
     """Build the event for one quota, or return None if it is unchanged."""
     work.spend(100)
     quotas = state.quotas
-    row = quotas.row(node.name)
-    weight = _current_weight(state, row) if node.weight == SAME_WEIGHT else node.weight
+    row = quotas.row(quota.name)
+    weight = _current_weight(state, row) if quota.weight == SAME_WEIGHT else quota.weight
     event = QuotaSet(
-        node.name,
+        quota.name,
         parent,
-        node.limits,
+        quota.limits,
         weight=weight,
-        allowance=node.allowance,
+        allowance=quota.allowance,
         version=state.index,
     )
     # Setting an implicit quota makes it explicit, which is a change even if its values stay.
@@ -417,5 +417,5 @@ def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | N
         quotas.configured_values(row),
         quotas.specs.get(row, NO_QUOTA_SPEC),
     )
-    desired = (parent, ConfiguredValues(state.kinds.columns(node.limits), weight), node.allowance)
+    desired = (parent, ConfiguredValues(state.kinds.columns(quota.limits), weight), quota.allowance)
     return None if current == desired else event

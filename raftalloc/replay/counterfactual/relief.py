@@ -52,8 +52,8 @@ class Relief:
         if self.blocker.type in CAPACITY_CAUSES:
             template = self._find_template(state)
             return self._copy_node(template) if template else []
-        node = current_quota_node(state, self.blocker.name)
-        raised = self._raise_node(node) if node else None
+        quota = current_quota_node(state, self.blocker.name)
+        raised = self._raise_quota(quota) if quota else None
         return [ApplyQuotas((raised,))] if raised and self.applied else []
 
     def preserve(self, command: Command) -> Command:
@@ -61,7 +61,7 @@ class Relief:
         if self.blocker.type in CAPACITY_CAUSES:
             return command
         if isinstance(command, ApplyQuotas):
-            return replace(command, nodes=tuple(map(self._raise_node, command.nodes)))
+            return replace(command, nodes=tuple(map(self._raise_quota, command.nodes)))
         is_limit = self.blocker.type == blockers.QUOTA
         if is_limit and isinstance(command, SetQuota) and command.name == self.blocker.name:
             return replace(command, limits=self._raise(command.limits))
@@ -109,18 +109,18 @@ class Relief:
         self.applied = f"the {kind} is added as {copies} of {template.node_id}"
         return commands
 
-    def _raise_node(self, node: QuotaNode) -> QuotaNode:
-        if node.name != self.blocker.name:
-            return node
-        spec = node.allowance
+    def _raise_quota(self, quota: QuotaNode) -> QuotaNode:
+        if quota.name != self.blocker.name:
+            return quota
+        spec = quota.allowance
         if self.blocker.type == blockers.QUOTA:
-            return replace(node, limits=self._raise(node.limits))
+            return replace(quota, limits=self._raise(quota.limits))
         if self.blocker.type == blockers.AGENT_LIMIT:
             return replace(
-                node, allowance=replace(spec, agent_limits=self._raise(spec.agent_limits))
+                quota, allowance=replace(spec, agent_limits=self._raise(spec.agent_limits))
             )
         nominal = tuple(sorted(({self.blocker.kind: 0} | dict(spec.nominal)).items()))
-        return replace(node, allowance=replace(spec, nominal=self._raise(nominal)))
+        return replace(quota, allowance=replace(spec, nominal=self._raise(nominal)))
 
     def _raise(self, amounts: Vector) -> Vector:
         kind = self.blocker.kind

@@ -5,7 +5,6 @@ settings other than its limits are an `Allowance` in the API and a `QuotaSpec` i
 in `api/quota_fields.py` drives their conversion.
 
 Terms:
-    node              one quota in the quota tree, not a machine
     adjustment rule   changes a quota's limit or other *target* by a step while conditions hold
     delegation        a part of a budget that is handed to whoever presents its token
     unit_s            unit-seconds: an amount of a resource multiplied by a time
@@ -86,7 +85,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model import records
 
-NODES_MAX: Final = 10_000
+APPLIED_QUOTAS_MAX: Final = 10_000
 """Maximum number of quotas set, and of quotas deleted, in one request."""
 _INDEX_MAX: Final = 1 << 62
 _WAITING_MAX: Final = 1 << 30
@@ -96,17 +95,19 @@ _SHARE_MAX: Final = 100 * PERMILLE
 
 def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
     """Convert a set of quota updates and deletions. Each name may appear only once."""
-    validation.max_items("nodes", request.nodes, NODES_MAX)
-    validation.max_items("deleted", request.deleted, NODES_MAX)
+    validation.max_items("nodes", request.nodes, APPLIED_QUOTAS_MAX)
+    validation.max_items("deleted", request.deleted, APPLIED_QUOTAS_MAX)
     if not request.nodes and not request.deleted:
         raise InvalidRequest(
-            "nodes", "is empty", f"list 1 to {NODES_MAX} quotas in nodes or deleted"
+            "nodes", "is empty", f"list 1 to {APPLIED_QUOTAS_MAX} quotas in nodes or deleted"
         )
-    nodes = [_parse_node(f"nodes[{index}]", item) for index, item in enumerate(request.nodes)]
+    definitions = [
+        _parse_definition(f"nodes[{index}]", item) for index, item in enumerate(request.nodes)
+    ]
     deleted = [
         _parse_deletion(f"deleted[{index}]", item) for index, item in enumerate(request.deleted)
     ]
-    named_fields = [(f"nodes[{index}].name", node.name) for index, node in enumerate(nodes)]
+    named_fields = [(f"nodes[{index}].name", quota.name) for index, quota in enumerate(definitions)]
     named_fields += [(f"deleted[{index}].name", name) for index, (name, _) in enumerate(deleted)]
     field_by_name: dict[str, str] = {}
     for field, name in named_fields:
@@ -117,7 +118,7 @@ def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.Apply
                 "list each quota once",
             )
         field_by_name[name] = field
-    return commands.ApplyQuotas(tuple(nodes), tuple(deleted))
+    return commands.ApplyQuotas(tuple(definitions), tuple(deleted))
 
 
 def _parse_deletion(field: str, message: quotas_pb2.QuotaDeletion) -> tuple[str, int]:
@@ -132,7 +133,7 @@ def _parse_version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.Qu
     return validation.int_in_range(f"{field}.version", message.version, 0, _INDEX_MAX)
 
 
-def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
+def _parse_definition(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
     work.spend(100)
     name = validation.required_name(f"{field}.name", message.name)
     parent = validation.optional_name(f"{field}.parent", message.parent)
@@ -469,7 +470,7 @@ def _message_value(spec: QuotaField, value: Any) -> Any:
             return value
 
 
-def node_to_proto(record: QuotaNode) -> quotas_pb2.QuotaNode:
+def definition_to_proto(record: QuotaNode) -> quotas_pb2.QuotaNode:
     """Convert a quota for read-modify-write. The weight is unset, which preserves it."""
     return quotas_pb2.QuotaNode(
         name=record.name,

@@ -116,34 +116,34 @@ def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> comm
     """Build the command that sets one adjustment rule, and keeps the rest of the quota."""
     name = validation.required_name("agent_type", request.agent_type)
     (rule,) = parse_adjustments("adjustment", [request.adjustment])
-    node = quotas.current_quota_node(state, name)
-    if node is None:
+    quota = quotas.current_quota_node(state, name)
+    if quota is None:
         problem = f"quota {validation.quote(name)} not found"
         raise InvalidRequest("agent_type", problem, "create it in an earlier step")
-    node = quotas.with_adjustment(node, rule)
-    check_targets("adjustment", node.limits, node.allowance)
-    return commands.ApplyQuotas((node,))
+    quota = quotas.with_adjustment(quota, rule)
+    check_targets("adjustment", quota.limits, quota.allowance)
+    return commands.ApplyQuotas((quota,))
 
 
 def _change_quota(request: simulation_pb2.ChangeQuotaStep, state: State) -> commands.Command:
     """Change the fields that the step lists in `given`, and keep the rest of the quota."""
     name = validation.required_name("node.name", request.node.name)
     current = quotas.current_quota_node(state, name)
-    node = quotas_pb2.QuotaNode(name=name)
+    quota = quotas_pb2.QuotaNode(name=name)
     if current is not None:
-        node = convert_quotas.node_to_proto(current)
+        quota = convert_quotas.definition_to_proto(current)
     for index, field in enumerate(request.given):
-        _copy_field(f"given[{index}]", field, node, request.node)
-    return parse_apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+        _copy_field(f"given[{index}]", field, quota, request.node)
+    return parse_apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[quota]))
 
 
 def _copy_field(
-    field_path: str, name: str, node: quotas_pb2.QuotaNode, source: quotas_pb2.QuotaNode
+    field_path: str, name: str, quota: quotas_pb2.QuotaNode, source: quotas_pb2.QuotaNode
 ) -> None:
     """Copy one field of a quota or its `allowance`, clearing it if unset in `source`."""
     target_source_pairs: list[tuple[Any, Any]] = [
-        (node, source),
-        (node.allowance, source.allowance),
+        (quota, source),
+        (quota.allowance, source.allowance),
     ]
     for target, source_part in target_source_pairs:
         if name in source_part.DESCRIPTOR.fields_by_name and name not in _READ_ONLY_FIELDS:

@@ -13,7 +13,11 @@ from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest, QuotaNode
 from raftalloc.client.client import Client
 from raftalloc.client.model import budgets
 from raftalloc.client.model.adjustments import format_adjustments
-from raftalloc.client.model.quotas import keep_delegation_flags, node_from_usage, parse_quota_node
+from raftalloc.client.model.quotas import (
+    definition_from_usage,
+    keep_delegation_flags,
+    parse_quota_node,
+)
 from raftalloc.config import Config
 from raftalloc.config.quotas import DEFAULT, ROOT, check_parents
 from raftalloc.config.source import Section
@@ -45,9 +49,11 @@ class QuotaHandler(Handler[QuotaNode]):
         return bool(config.quotas) or super().is_used(config)
 
     def parse(self, config: Config) -> Entries[QuotaNode]:
-        if len(config.quotas) > convert.NODES_MAX:
+        if len(config.quotas) > convert.APPLIED_QUOTAS_MAX:
             problem = f"too many quotas ({len(config.quotas)})"
-            raise config.quotas[-1].error("", problem, f"define at most {convert.NODES_MAX}")
+            raise config.quotas[-1].error(
+                "", problem, f"define at most {convert.APPLIED_QUOTAS_MAX}"
+            )
         defaults = quota_defaults(config)
         return {each.name: _entry(_parse(each, defaults), each) for each in config.quotas}
 
@@ -55,13 +61,13 @@ class QuotaHandler(Handler[QuotaNode]):
         response = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
         entries = {}
         for usage in response.quotas:
-            node = node_from_usage(usage, usage.agent_type)
-            node.weight = usage.weight
-            node.parent = usage.parent
-            entry = _entry(node)
+            quota = definition_from_usage(usage, usage.agent_type)
+            quota.weight = usage.weight
+            quota.parent = usage.parent
+            entry = _entry(quota)
             if usage.implicit:
-                entry = Entry(entry.settings | {"implicit": True}, node, is_declared=False)
-            entries[node.name] = entry
+                entry = Entry(entry.settings | {"implicit": True}, quota, is_declared=False)
+            entries[quota.name] = entry
         return entries
 
     def resolve(self, wanted: Entries[QuotaNode], context: Context) -> Entries[QuotaNode]:
@@ -108,8 +114,8 @@ class QuotaHandler(Handler[QuotaNode]):
 
     def commands(self, requests: list[QuotaNode]) -> Iterable[Command]:
         request = ApplyQuotasRequest(nodes=requests)
-        for node in request.nodes:
-            node.ClearField("version")
+        for quota in request.nodes:
+            quota.ClearField("version")
         return [replace(convert.parse_apply_quotas(request), initial=True)]
 
     def steps(
@@ -117,8 +123,8 @@ class QuotaHandler(Handler[QuotaNode]):
     ) -> Iterator[Step]:
         current = context.current[self.section]
         update = ApplyQuotasRequest(nodes=[each.request for each in changed.values()])
-        for node in update.nodes:
-            node.version = current[node.name].request.version if node.name in current else 0
+        for quota in update.nodes:
+            quota.version = current[quota.name].request.version if quota.name in current else 0
         deletion = ApplyQuotasRequest()
         for name, entry in deleted.items():
             deletion.deleted.add(name=name, version=entry.request.version)
@@ -133,32 +139,32 @@ class QuotaHandler(Handler[QuotaNode]):
 def _parse(section: Section, defaults: quotas_pb2.Allowance) -> QuotaNode:
     """Validate one quota on its own, so that errors point to its section."""
     with section.locate_errors():
-        node = parse_quota_node(section.name, section.settings, defaults=defaults)
+        quota = parse_quota_node(section.name, section.settings, defaults=defaults)
     with section.locate_errors("nodes[0].", "allowance.", "name"):
-        convert.parse_apply_quotas(ApplyQuotasRequest(nodes=[node]))
-    return node
+        convert.parse_apply_quotas(ApplyQuotasRequest(nodes=[quota]))
+    return quota
 
 
-def _entry(node: QuotaNode, source: Section | None = None) -> Entry[QuotaNode]:
-    (stored,) = convert.parse_apply_quotas(ApplyQuotasRequest(nodes=[node])).nodes
+def _entry(quota: QuotaNode, source: Section | None = None) -> Entry[QuotaNode]:
+    (stored,) = convert.parse_apply_quotas(ApplyQuotasRequest(nodes=[quota])).nodes
     allowance = convert.quota_spec_to_proto(stored.allowance)
-    settings = without_empty(parent=node.parent != ROOT and node.parent)
-    settings |= vector_to_whole_units(node.limits)
-    for cap in budgets.find_caps(QuotaNode(limits=node.limits, allowance=allowance)):
+    settings = without_empty(parent=quota.parent != ROOT and quota.parent)
+    settings |= vector_to_whole_units(quota.limits)
+    for cap in budgets.find_caps(QuotaNode(limits=quota.limits, allowance=allowance)):
         if not isinstance(settings[cap.kind], str) and (rate := _as_rate(cap)):
             settings[cap.kind] = rate
             allowance.budgets.remove(cap)
-    for kind in filter(is_custom_kind, node.limits):  # A bare name would be an unknown setting.
+    for kind in filter(is_custom_kind, quota.limits):  # A bare name would be an unknown setting.
         settings[f"max_{kind}"] = settings.pop(kind)
-    if node.HasField("weight") and node.weight != WEIGHT_ONE:
-        settings["weight"] = _thousandths(node.weight)
+    if quota.HasField("weight") and quota.weight != WEIGHT_ONE:
+        settings["weight"] = _thousandths(quota.weight)
     present = {descriptor.name: value for descriptor, value in allowance.ListFields()}
     settings |= {
         each.key: _file_value(each.type, present[each.name])
         for each in FIELDS
         if each.name in present
     }
-    return Entry(settings, node, source)
+    return Entry(settings, quota, source)
 
 
 def _as_rate(cap: quotas_pb2.Budget) -> str:

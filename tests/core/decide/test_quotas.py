@@ -17,8 +17,8 @@ from tests.core.support.harness import Harness, new_state
 CPU = (("cpu", 4000),)
 
 
-def apply(*nodes: QuotaNode, deleted: tuple[tuple[str, int], ...] = ()) -> ApplyQuotas:
-    return ApplyQuotas(nodes, deleted)
+def apply(*definitions: QuotaNode, deleted: tuple[tuple[str, int], ...] = ()) -> ApplyQuotas:
+    return ApplyQuotas(definitions, deleted)
 
 
 @pytest.fixture
@@ -133,10 +133,12 @@ def test_a_tree_too_large_is_rejected(harness, monkeypatch):
 def test_million_quota_tree_is_rejected_without_leftovers():
     state, statuses, at_once = new_state(), [], 16_000
     for index, first in enumerate(range(0, 6 * at_once, at_once), 1):
-        nodes = tuple(QuotaNode(f"t{at}", "root", CPU) for at in range(first, first + at_once))
+        definitions = tuple(
+            QuotaNode(f"t{at}", "root", CPU) for at in range(first, first + at_once)
+        )
         before = state.quotas.count(), state.quotas.limit.nbytes
         outcome = machine.apply(
-            state, Entry(1000, "r1", (CommandEnvelope(apply(*nodes)),)), index
+            state, Entry(1000, "r1", (CommandEnvelope(apply(*definitions)),)), index
         ).outcomes[0]
         statuses.append(outcome.status)
         if outcome.status != DONE:
@@ -147,8 +149,8 @@ def test_million_quota_tree_is_rejected_without_leftovers():
 
 def test_overflowing_sum_of_nominal_quotas_is_rejected(harness):
     most = QuotaSpec(nominal=(("cpu", 1 << 59),))
-    nodes = [QuotaNode(f"t{at}", "root", allowance=most) for at in range(3)]
-    assert code_of(harness.submit_at(2000, apply(*nodes))) == "LIMIT_REACHED"
+    definitions = [QuotaNode(f"t{at}", "root", allowance=most) for at in range(3)]
+    assert code_of(harness.submit_at(2000, apply(*definitions))) == "LIMIT_REACHED"
 
 
 def test_a_tree_too_deep_is_rejected(harness):

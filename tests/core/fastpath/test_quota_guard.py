@@ -144,8 +144,8 @@ def test_batch_uses_nominal_and_borrowed_quota_exactly(own, granted):
         Harness(replicas=FastPathReplica),
         {"root": QuotaSpec(cpu(0)), "a": own, "b": QuotaSpec(cpu(9), lending=cpu(6))},
     )
-    nodes = tuple(QuotaNode(name, "", allowance=each) for name, each in tree.items())
-    harness.apply(1, [node("n", cpu=100), commands.ApplyQuotas(nodes)])
+    definitions = tuple(QuotaNode(name, "", allowance=each) for name, each in tree.items())
+    harness.apply(1, [node("n", cpu=100), commands.ApplyQuotas(definitions)])
     assert batched_grants(harness, harness.apply(2, [allocate("a", cpu=1)] * 15)) == granted
 
 

@@ -81,8 +81,8 @@ BUDGET = QuotaSpec(budgets=(Budget("cpu", 9_000_000),))
 EAST = (Constraint("zone", commands.IN, ("east",)),)
 
 
-def apply(*nodes: QuotaNode, **more: Any) -> commands.ApplyQuotas:
-    return commands.ApplyQuotas(nodes, **more)
+def apply(*definitions: QuotaNode, **more: Any) -> commands.ApplyQuotas:
+    return commands.ApplyQuotas(definitions, **more)
 
 
 CASES = {

@@ -15,16 +15,16 @@ from tests.core.support.commands import not_none
 
 def raised(state: State, change: Change) -> ApplyQuotas:
     """Return the command that raises only the named amount."""
-    node = not_none(current_quota_node(state, change.subject))
+    quota = not_none(current_quota_node(state, change.subject))
     if change.rule == "limit":
-        return ApplyQuotas((replace(node, limits=_more(node.limits, change)),))
-    return ApplyQuotas((replace(node, allowance=_raised_spec(node, change)),))
+        return ApplyQuotas((replace(quota, limits=_more(quota.limits, change)),))
+    return ApplyQuotas((replace(quota, allowance=_raised_spec(quota, change)),))
 
 
-def _raised_spec(node: QuotaNode, change: Change) -> QuotaSpec:
-    rules = node.allowance
+def _raised_spec(quota: QuotaNode, change: Change) -> QuotaSpec:
+    rules = quota.allowance
     match change.rule:
-        case "borrowing" if node.name == "root":  # The root has no lender.
+        case "borrowing" if quota.name == "root":  # The root has no lender.
             return replace(rules, nominal=_more(rules.nominal, change))
         case "borrowing":
             return replace(rules, borrowing=_more(rules.borrowing, change))

@@ -367,10 +367,10 @@ class Walk:
 
     def apply_quota_specs(self, rng: RandomSource) -> None:
         names = dict.fromkeys(rng.choice((*QUOTAS, "root", "default")) for _ in range(2))
-        nodes = [self._quota_node(rng, name) for name in names]
+        definitions = [self._quota_node(rng, name) for name in names]
         deleted = ((rng.choice(QUOTAS), -1),) if rng.choice(ONE_IN_EIGHT) else ()
         initial = rng.choice(ONE_IN_EIGHT)
-        return self.submit(rng, commands.ApplyQuotas(tuple(nodes), deleted, initial))
+        return self.submit(rng, commands.ApplyQuotas(tuple(definitions), deleted, initial))
 
     def _quota_node(self, rng: RandomSource, name: str) -> QuotaNode:
         kind = rng.choice(("cpu", "cpu", "cpu", "api_quota", "gpu"))

@@ -84,8 +84,8 @@ def request(agent_type, cpu=1_000, **fields):
 
 def apply(client, name, **settings):
     """Replace one quota, with the settings of a quota file."""
-    nodes = [parse_quota_node(name, settings)]
-    return client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=nodes))
+    definitions = [parse_quota_node(name, settings)]
+    return client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=definitions))
 
 
 async def two_tenants(harness):

@@ -132,8 +132,8 @@ def test_quota_admin_changes_only_the_quotas_below_its_own():
             return lead.quotas.set_quota(quotas_pb2.SetQuotaRequest(agent_type=name, parent=parent))
 
         def apply(*pairs):
-            nodes = [quotas_pb2.QuotaNode(name=n, parent=p) for n, p in pairs]
-            return lead.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=nodes))
+            definitions = [quotas_pb2.QuotaNode(name=n, parent=p) for n, p in pairs]
+            return lead.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=definitions))
 
         await set_quota("red.ml", "red")
         await apply(("red.a", "red"), ("red.b", "red.a"))

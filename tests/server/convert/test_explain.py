@@ -206,11 +206,11 @@ def test_quota_preemption_names_the_quota_and_the_remedy(limits, spec, code, cha
             victim = (
                 (await call_rpc(transport, "Allocator/Allocate", held)).granted.allocations[0].id
             )
-            node = quotas_pb2.QuotaNode(
+            quota = quotas_pb2.QuotaNode(
                 name="t", limits=limits, allowance=quotas_pb2.Allowance(**spec)
             )
             await call_rpc(
-                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[node])
+                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[quota])
             )
 
             explanation = await call_rpc(transport, "Allocator/Explain", Explain(request_id=victim))
@@ -239,9 +239,9 @@ def test_grant_that_needs_a_burst_reports_it(run, tmp_path):
             bursts = quotas_pb2.Allowance(
                 burst=2_000, burst_ms=3_600_000, burst_priority=types_pb2.PRIORITY_HIGH
             )
-            node = quotas_pb2.QuotaNode(name="t", limits={"cpu": 4_000}, allowance=bursts)
+            quota = quotas_pb2.QuotaNode(name="t", limits={"cpu": 4_000}, allowance=bursts)
             await call_rpc(
-                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[node])
+                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[quota])
             )
             held = allocate_request(agent_id="t_1", agent_type="t", resources={"cpu": 3_000})
             first = (await call_rpc(transport, "Allocator/Allocate", held)).granted

@@ -71,9 +71,9 @@ def test_predicts_quota_overrun_victims_and_bursts(run, tmp_path):
             )
             await call_rpc(transport, "Queue/SetQueue", settings)
             rules = quotas_pb2.Allowance(grace_ms=60_000, burst=1_500, burst_ms=10_000)
-            node = quotas_pb2.QuotaNode(name="a", limits={"cpu": 4_000}, allowance=rules)
+            quota = quotas_pb2.QuotaNode(name="a", limits={"cpu": 4_000}, allowance=rules)
             await call_rpc(
-                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[node])
+                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=[quota])
             )
             for _ in range(2):
                 held = allocate_request(resources={"cpu": 2_000})
@@ -102,19 +102,19 @@ def test_predicts_quota_overrun_victims_and_bursts(run, tmp_path):
 
 def test_change_quota_modifies_only_the_given_fields(run, tmp_path):
     def changed(*given: str, **rules: Any) -> Any:
-        node = quotas_pb2.QuotaNode(name="a", **rules)
-        return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=node, given=given))
+        quota = quotas_pb2.QuotaNode(name="a", **rules)
+        return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=quota, given=given))
 
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
             await register(transport)
             rules = quotas_pb2.Allowance(allocations_max=2, burst_ms=10_000)
-            nodes = [
+            definitions = [
                 quotas_pb2.QuotaNode(name="team", limits={"cpu": 4_000}),
                 quotas_pb2.QuotaNode(name="a", parent="team", allowance=rules),
             ]
             await call_rpc(
-                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=nodes)
+                transport, "Quotas/ApplyQuotas", quotas_pb2.ApplyQuotasRequest(nodes=definitions)
             )
             large = Step(allocate=allocate_request(resources={"cpu": 6_000}))
             small = Step(allocate=allocate_request(resources={"cpu": 1_000}))

@@ -204,11 +204,15 @@ def _ticks(rules: int, times: int) -> float:
     state = _build_state("none")
     conditions = Condition(OLDEST_WAIT, 3_600_000), Condition(FLEET, 700, below=True)
     busy = Adjustment("busy", conditions, LIMIT, 200, share=True)
-    nodes = [
+    definitions = [
         QuotaNode(f"q{at}", "root", LARGE_LIMITS, allowance=QuotaSpec(adjustments=(busy,)))
         for at in range(rules)
     ]
-    apply(state, Entry(1, "bench", (CommandEnvelope(ApplyQuotas(tuple(nodes))),)), state.index + 1)
+    apply(
+        state,
+        Entry(1, "bench", (CommandEnvelope(ApplyQuotas(tuple(definitions))),)),
+        state.index + 1,
+    )
 
     def ticks() -> None:
         for _ in range(times):

@@ -62,10 +62,10 @@ async def measure_calls(context: Context, case: str, run: int) -> None:
 
 async def measure_scrapes(context: Context, quotas: int) -> None:
     amounts = {"cpu": 8_000, "memory": 8_192}
-    nodes = [quotas_pb2.QuotaNode(name=f"team{n}", limits=amounts) for n in range(quotas)]
+    definitions = [quotas_pb2.QuotaNode(name=f"team{n}", limits=amounts) for n in range(quotas)]
     async with connect(context.directory / f"scrape-{quotas}") as (client, metrics):
         for first in range(0, quotas, 500):
-            request = quotas_pb2.ApplyQuotasRequest(nodes=nodes[first : first + 500])
+            request = quotas_pb2.ApplyQuotasRequest(nodes=definitions[first : first + 500])
             await client.quotas.apply_quotas(request)
         for _ in range(context.runs):
             started = time.thread_time()

@@ -67,8 +67,8 @@ async def _set_up_team(client: Client, name: str, budgets: dict[str, list[str]])
     if await quotas.is_configured(client.quotas, name):
         await quotas.merge_quota(client.quotas, name, settings)
     else:
-        node, _ = await quotas.prepare_update(client.quotas, name, settings)
-        await quotas.apply_node(client.quotas, node)
+        quota, _ = await quotas.prepare_update(client.quotas, name, settings)
+        await quotas.apply_definition(client.quotas, quota)
     binding = access_pb2.Binding(principal=name, role="agent", quota=name)
     await client.access.bind(access_pb2.BindRequest(binding=binding))
 

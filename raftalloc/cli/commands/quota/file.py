@@ -38,8 +38,8 @@ def build_request(
     request = quotas_pb2.ApplyQuotasRequest()
     for section in file.sections:
         with section.locate_errors():
-            node = quotas.parse_quota_node(section.name, section.settings, defaults=defaults)
-        request.nodes.append(node)
+            quota = quotas.parse_quota_node(section.name, section.settings, defaults=defaults)
+        request.nodes.append(quota)
     request.deleted.extend(quotas_pb2.QuotaDeletion(name=name) for name in file.deleted)
     return request
 
@@ -56,9 +56,9 @@ def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) 
 
     For a scoped caller, also keep the settings that the cluster would, so that no diff shows them.
     """
-    for node in request.nodes:
-        node.version = current[node.name].version if node.name in current else 0
-        if node.name in current and "root" not in current:
-            quotas.keep_delegation_flags(current[node.name].allowance, node.allowance)
+    for quota in request.nodes:
+        quota.version = current[quota.name].version if quota.name in current else 0
+        if quota.name in current and "root" not in current:
+            quotas.keep_delegation_flags(current[quota.name].allowance, quota.allowance)
     for deletion in request.deleted:
         deletion.version = current[deletion.name].version if deletion.name in current else 0

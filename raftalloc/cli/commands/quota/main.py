@@ -22,7 +22,7 @@ from raftalloc.client.model.budgets import (
 )
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
-from raftalloc.client.model.quotas import node_from_usage
+from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs import quotas
 from raftalloc.config.quotas import load_quota_file
 from raftalloc.core.model.periods import rate_period_ms
@@ -119,14 +119,14 @@ def set_quota(
     if not settings and connection.call(lambda client: quotas.is_configured(client.quotas, name)):
         raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
 
-    node, before = connection.call(
+    quota, before = connection.call(
         lambda client: quotas.prepare_update(client.quotas, name, settings)
     )
     if diff:
-        return _print_node_diff(connection, node, before)
-    response = connection.call(lambda client: quotas.apply_node(client.quotas, node))
+        return _print_quota_diff(connection, quota, before)
+    response = connection.call(lambda client: quotas.apply_definition(client.quotas, quota))
     _print_change(connection, response, settings)
-    rows = _diff_node(node, before)
+    rows = _diff_quota(quota, before)
     if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
         note = "`raftalloc quota update` keeps what it does not name"
         output.print_line(f"removed: {', '.join(removed)}", note=note, error=connection.as_json)
@@ -158,7 +158,7 @@ def update_quota(
         raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
     if diff:
         plan = connection.call(lambda client: quotas.prepare_merge(client.quotas, name, settings))
-        return _print_node_diff(connection, *plan)
+        return _print_quota_diff(connection, *plan)
     response = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
     return _print_change(connection, response, settings)
 
@@ -167,13 +167,15 @@ def _print_change(
     connection: Connection, response: quotas_pb2.SetQuotaResponse, settings: Mapping[str, Any]
 ) -> None:
     connection.show(response, lambda: _print_quota(response.quota))
-    _warn_about_kinds(connection, [node_from_usage(response.quota, response.quota.agent_type)])
+    _warn_about_kinds(
+        connection, [definition_from_usage(response.quota, response.quota.agent_type)]
+    )
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         _warn_if_reclaim_off(connection)
 
 
-def _warn_about_kinds(connection: Connection, nodes: Iterable[quotas_pb2.QuotaNode]) -> None:
-    for warning in connection.call(lambda client: quotas.check_kinds(client.usage, nodes)):
+def _warn_about_kinds(connection: Connection, definitions: Iterable[quotas_pb2.QuotaNode]) -> None:
+    for warning in connection.call(lambda client: quotas.check_kinds(client.usage, definitions)):
         output.print_line(f"warning: {warning}", error=True)
 
 
@@ -185,16 +187,16 @@ def _warn_if_reclaim_off(connection: Connection) -> None:
         output.print_line(message, note="enable it with `raftalloc queue set --reclaim own`")
 
 
-def _diff_node(node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None) -> DiffRows:
-    request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
-    return list(diff_quotas(request, {node.name: before} if before is not None else {}))
+def _diff_quota(quota: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None) -> DiffRows:
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[quota])
+    return list(diff_quotas(request, {quota.name: before} if before is not None else {}))
 
 
-def _print_node_diff(
-    connection: Connection, node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
+def _print_quota_diff(
+    connection: Connection, quota: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
 ) -> None:
-    request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
-    rows = _diff_node(node, before)
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[quota])
+    rows = _diff_quota(quota, before)
     connection.show(request, lambda: output.print_table(_diff_table(rows)))
 
 

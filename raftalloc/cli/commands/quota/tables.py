@@ -98,10 +98,10 @@ def walk(
     quotas: Iterable[quotas_pb2.QuotaUsage],
 ) -> Iterator[tuple[int, quotas_pb2.QuotaUsage]]:
     """Yield `(depth, quota)` in pre-order. A quota whose parent is absent is a root."""
-    nodes = list(quotas)
-    known = {quota.agent_type for quota in nodes}
+    listed = list(quotas)
+    known = {quota.agent_type for quota in listed}
     children: dict[str, list[quotas_pb2.QuotaUsage]] = {}
-    for quota in nodes:
+    for quota in listed:
         children.setdefault(quota.parent if quota.parent in known else "", []).append(quota)
     pending = [(0, quota) for quota in reversed(children.get("", []))]
     while pending:

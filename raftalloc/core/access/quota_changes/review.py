@@ -45,19 +45,19 @@ def with_divided_rights(state: State, command: QuotaCommand) -> QuotaCommand:
         for each in dict.fromkeys(tenants[name] for name in tenants if after.spec(name).nominal)
         if each and each not in after.deleted
     }
-    nodes = []
-    for node in work.counted(command.nodes, 30):
-        old = before.spec(node.name)
-        new = node.allowance
-        is_new = bool(gains.get(tenants[node.name])) and not any(dict(old.nominal).values())
+    definitions = []
+    for quota in work.counted(command.nodes, 30):
+        old = before.spec(quota.name)
+        new = quota.allowance
+        is_new = bool(gains.get(tenants[quota.name])) and not any(dict(old.nominal).values())
         is_share = is_new or old.nominal_from_parent or new.nominal_from_parent
         spec = replace(
             new,
             nominal_from_parent=is_share and bool(new.nominal),
             nested_agent_limits=agent_limits.must_nest(old, new),
         )
-        nodes.append(replace(node, allowance=spec))
-    return replace(command, nodes=tuple(nodes))
+        definitions.append(replace(quota, allowance=spec))
+    return replace(command, nodes=tuple(definitions))
 
 
 def find_problem(state: State, command: QuotaCommand) -> str:
@@ -77,12 +77,12 @@ def _problems(before: Tree, after: Tree, within: tuple[str, ...]) -> Iterator[st
             yield f"parent: quota {name} would change its tenant; ask an administrator to move it"
         tenants[tenant] = None
     yield from names.check_deletions(after)
-    for name, node in work.counted(after.changed.items(), 30):
+    for name, quota in work.counted(after.changed.items(), 30):
         old = before.spec(name)
         yield from agent_limits.check_agent_limits(after, name, old)
-        yield from nominal.check_nominal_rules(name, old, node.allowance)
-        if node.parent == after.tenant(name, within) == DEFAULT and _gains_weight(
-            before, node, old
+        yield from nominal.check_nominal_rules(name, old, quota.allowance)
+        if quota.parent == after.tenant(name, within) == DEFAULT and _gains_weight(
+            before, quota, old
         ):
             yield f"weight: children of {DEFAULT} compete with other tenants; ask an administrator to raise it"
     if before.state.quotas.lending.active or any(
@@ -92,13 +92,13 @@ def _problems(before: Tree, after: Tree, within: tuple[str, ...]) -> Iterator[st
             yield from nominal.check_nominal(before, after, tenant)
 
 
-def _gains_weight(before: Tree, node: QuotaNode, old: QuotaSpec) -> bool:
+def _gains_weight(before: Tree, quota: QuotaNode, old: QuotaSpec) -> bool:
     """Return whether a quota gets more weight under `default` than an implicit one, or than it had."""
     quotas = before.state.quotas
-    row = before.state.quotas.row(node.name)
+    row = before.state.quotas.row(quota.name)
     current = quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
-    had, rules = (current, old.adjustments) if before.parent(node.name) == DEFAULT else (0, ())
-    return (current if node.weight < 0 else node.weight) > max(had, WEIGHT_ONE) or any(
+    had, rules = (current, old.adjustments) if before.parent(quota.name) == DEFAULT else (0, ())
+    return (current if quota.weight < 0 else quota.weight) > max(had, WEIGHT_ONE) or any(
         rule.target == WEIGHT and rule.by > 0 and rule not in rules
-        for rule in node.allowance.adjustments
+        for rule in quota.allowance.adjustments
     )

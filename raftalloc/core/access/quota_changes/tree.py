@@ -27,7 +27,7 @@ class Tree:
             case DeleteQuota():
                 self.deleted[command.name] = 0
             case ApplyQuotas():
-                self.changed = {node.name: node for node in command.nodes}
+                self.changed = {quota.name: quota for quota in command.nodes}
                 self.deleted = dict(command.deleted)
 
     def spec(self, name: str) -> QuotaSpec:

@@ -112,11 +112,11 @@ def effective_limits(ancestry: Iterable[quotas_pb2.QuotaUsage]) -> Limits:
     return tightest
 
 
-def replace_limits(node: quotas_pb2.QuotaNode, limits: Limits) -> None:
+def replace_limits(quota: quotas_pb2.QuotaNode, limits: Limits) -> None:
     """Set or remove each limit that both systems know, and keep all other settings."""
     for kind in _NAMES:
-        node.limits.pop(kind, None)
-    node.limits.update({kind: limit for kind, limit in limits.items() if kind != ALLOCATIONS})
-    node.allowance.ClearField("allocations_max")
+        quota.limits.pop(kind, None)
+    quota.limits.update({kind: limit for kind, limit in limits.items() if kind != ALLOCATIONS})
+    quota.allowance.ClearField("allocations_max")
     if ALLOCATIONS in limits:
-        node.allowance.allocations_max = limits[ALLOCATIONS]
+        quota.allowance.allocations_max = limits[ALLOCATIONS]

@@ -177,12 +177,14 @@ class QuotaSync:
         if limits == quota_mapping.configured_limits(self._tree.get(name)):
             return
         try:
-            node, existing = await prepare_update(self._client.quotas, name, {})
+            definition, existing = await prepare_update(self._client.quotas, name, {})
             if existing is None or existing.implicit:
                 # Without a configured quota, the default quota limited these pods. Keep it so.
-                node.parent = _DEFAULT
-            quota_mapping.replace_limits(node, limits)
-            await self._client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+                definition.parent = _DEFAULT
+            quota_mapping.replace_limits(definition, limits)
+            await self._client.quotas.apply_quotas(
+                quotas_pb2.ApplyQuotasRequest(nodes=[definition])
+            )
             request = quotas_pb2.GetQuotaUsageRequest(agent_type=name)
             applied = (await self._client.quotas.get_quota_usage(request)).quota
         except (Rejected, InvalidRequest, Forbidden) as error:
