@@ -85,7 +85,7 @@ def test_golden_throttled_state_round_trips():
     assert state.fleet.throttled_by(state.fleet.row("n1")) == (("cpu", 80),)
     provider = state.throttle.providers["llm"]
     assert sorted(provider.limits) == ["", "agent:a_1", "allocation:1", "unreserved"]
-    assert list(provider.claimants) == ["waiter"]
+    assert list(provider.pollers) == ["waiter"]
     assert provider.limits[""].leases
     assert provider.limits["agent:a_1"].retired
     assert provider.health.percent == 50

@@ -33,7 +33,7 @@ class OutagePolicy:
 
 
 class Credit:
-    """One limiter's claim on the shared balances."""
+    """One limiter's share of the shared balances."""
 
     def __init__(self, policy: OutagePolicy) -> None:
         self._policy = policy

@@ -43,7 +43,7 @@ def apply_throttle_event(state: State, event: events.ThrottleEvent) -> None:
         case events.RateLimitSwept():
             _schedule_sweep(state, provider, event.scope, event.next_ms)
         case events.ClaimDropped():
-            _drop_claim(state, provider, event.holder)
+            _drop_earmark(state, provider, event.holder)
         case events.CircuitRemoved():
             del provider.circuits[events.circuit_of(event)]
         case events.LevelsLowered():
@@ -119,7 +119,7 @@ def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) 
         circuits.end_probe(provider, event.holder)
 
 
-def _drop_claim(state: State, provider: Provider, holder: str) -> None:
+def _drop_earmark(state: State, provider: Provider, holder: str) -> None:
     """Keep the record for a while, so that a holder that was only slow regains its place."""
     record = provider.holders[holder]
     expires_ms = min(record.expires_ms, state.now_ms + HOLD_MS)

@@ -34,7 +34,7 @@ from raftalloc.core.state.throttle.limits import Bucket, Limit
 from raftalloc.core.state.throttle.sleepers import awaited_scope
 from raftalloc.core.throttle.callers import Route
 
-CLAIMS_MAX: Final = 256
+EARMARKS_MAX: Final = 256
 """Places for polling waiters per provider and rank, since a token request visits each. Sleepers need none."""
 SLEEP_MS_MIN: Final = 250
 """A shorter wait is timed by the client, which costs less than a wake-up."""
@@ -46,7 +46,7 @@ _TAG_MAX: Final = 1 << 62
 """Keeps tags, which are in microseconds of service, within 64 bits."""
 
 
-class Claim(NamedTuple):
+class Earmark(NamedTuple):
     """Tokens to leave on the first `depth` of a holder's limits."""
 
     cost: Vector = ()
@@ -67,7 +67,7 @@ class Turn(NamedTuple):
     tag: int
     granted: Vector = ()
     clock: int = 0
-    claim: Claim = Claim()
+    earmark: Earmark = Earmark()
     throttled: Throttled | None = None
     sleeps: bool = False
 
@@ -123,8 +123,8 @@ class FairQueue:
         self._holder = holder
         self._sleepers = route.provider.sleepers
         # Waiters that poll are scanned here. Those that sleep are looked up in their own index.
-        others = [other for other in route.provider.claimants.values() if other.holder != holder]
-        self._has_polling_place = sum(other.rank == route.rank for other in others) < CLAIMS_MAX
+        others = [other for other in route.provider.pollers.values() if other.holder != holder]
+        self._has_polling_place = sum(other.rank == route.rank for other in others) < EARMARKS_MAX
         # A rival's earmark has not lapsed, and the widest limit that it covers is one of this holder's.
         self._rivals = [
             other
@@ -159,12 +159,12 @@ class FairQueue:
         narrowest_short, _ = shortages[0]
         depth = narrowest_short.depth
         if may_sleep and need and self._should_sleep(throttled):
-            claim = Claim(self._share(need, want), depth, self._now_ms + throttle.SLEEP_MS)
-            return Turn(self._tag, claim=claim, throttled=throttled, sleeps=True)
+            earmark = Earmark(self._share(need, want), depth, self._now_ms + throttle.SLEEP_MS)
+            return Turn(self._tag, earmark=earmark, throttled=throttled, sleeps=True)
         # The earmark must last until the holder's next poll.
         lasts_ms = min(throttled.retry_after_ms, throttle.POLL_MS) + GRACE_MS
-        claim = self._claim(least, want, depth, lasts_ms)
-        return Turn(self._tag, claim=claim, throttled=throttled)
+        earmark = self._earmark(least, want, depth, lasts_ms)
+        return Turn(self._tag, earmark=earmark, throttled=throttled)
 
     def _should_sleep(self, throttled: Throttled) -> bool:
         """Return True if the holder already sleeps, its wait is long, or it has no place to poll from."""
@@ -198,15 +198,15 @@ class FairQueue:
         )
         # Earmark up to the first limit that has less than `want` available, or else on all of them.
         depth = next(short_depths, len(self._limits))
-        claim = self._claim(need=(), want=want, depth=depth, lasts_ms=ROUND_MS)
-        return Turn(tag, granted, clock, claim)
+        earmark = self._earmark(need=(), want=want, depth=depth, lasts_ms=ROUND_MS)
+        return Turn(tag, granted, clock, earmark)
 
-    def _claim(self, need: Vector, want: Vector, depth: int, lasts_ms: int) -> Claim:
+    def _earmark(self, need: Vector, want: Vector, depth: int, lasts_ms: int) -> Earmark:
         """Return a polling holder's earmark, which is empty if the queue has no place for it."""
         cost = self._share(need, want)
         if not (cost and self._has_polling_place):
-            return Claim()
-        return Claim(cost, depth, self._now_ms + lasts_ms)
+            return Earmark()
+        return Earmark(cost, depth, self._now_ms + lasts_ms)
 
     def _share(self, need: Vector, want: Vector) -> Vector:
         """Return the size of an earmark: an equal part of `ROUND_MS` of refill, between `need` and `want`."""
@@ -220,7 +220,7 @@ class FairQueue:
     def _first_tag(self, in_tenant: Callable[[str], bool]) -> int:
         """Start behind the agent's other waiters, so that parallel calls gain no extra share."""
         route = self._route
-        own_claims = [
+        own_earmarks = [
             (rival.tag, rival.claim)
             for rival in self._rivals
             if rival.agent == route.agent_id
@@ -229,9 +229,9 @@ class FairQueue:
         ]
         sleeper = self._last_own_sleeper(in_tenant)
         if sleeper and awaited_scope(sleeper) in route.scopes:
-            own_claims.append((sleeper.tag, sleeper.claim))
-        last_tag, last_claim = max(own_claims, default=(0, ()))
-        after_last = last_tag + _service_time(self._limits, last_claim)
+            own_earmarks.append((sleeper.tag, sleeper.claim))
+        last_tag, last_earmark = max(own_earmarks, default=(0, ()))
+        after_last = last_tag + _service_time(self._limits, last_earmark)
         return min(_TAG_MAX, max(route.provider.clock, after_last))
 
     def _last_own_sleeper(self, in_tenant: Callable[[str], bool]) -> RateDrawn | None:
@@ -248,12 +248,12 @@ class FairQueue:
 
         `tie_breaker` is the holder's ID, or None if it goes behind all others of its rank and tag.
         """
-        claimed: dict[tuple[str, str], int] = {}  # By (scope, dimension), for pollers only.
+        earmarked: dict[tuple[str, str], int] = {}  # By (scope, dimension), for pollers only.
         for rival in self._rivals:
             if self._is_ahead(rival, tie_breaker):
                 for scope in rival.scopes[: rival.claim_depth]:
                     for dimension, amount in rival.claim:
-                        claimed[scope, dimension] = claimed.get((scope, dimension), 0) + amount
+                        earmarked[scope, dimension] = earmarked.get((scope, dimension), 0) + amount
         # Sleepers are sorted by (negated rank, tag, holder).
         if tie_breaker is None:
             place = (-self._route.rank, self._tag + 1, "")  # Behind every sleeper with this tag.
@@ -264,8 +264,10 @@ class FairQueue:
             for bucket in limit.buckets:
                 held = limit.held_in(bucket)
                 dimension = cost_dimension(bucket.dimension)
-                taken = held + claimed.get((limit.scope, dimension), 0)
-                taken += self._sleepers.claimed_before(place, limit.scope, dimension, self._holder)
+                taken = held + earmarked.get((limit.scope, dimension), 0)
+                taken += self._sleepers.earmarked_before(
+                    place, limit.scope, dimension, self._holder
+                )
                 supplies.append(_Supply(depth, bucket, held, taken))
         return supplies
 

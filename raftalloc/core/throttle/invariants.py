@@ -55,12 +55,11 @@ def _check_holds(provider: Provider) -> Iterator[str]:
         yield f"the holds sum to {recomputed}, but the limits record {totals}"
     if provider.sleepers != sleepers:
         yield "the index of sleepers is out of date"
-    # `claimants` has only pollers.
     polling = (
         record for record in provider.holders.values() if record.claim and not record.sleeps_for
     )
-    if provider.claimants != {record.holder: record for record in polling}:
-        yield "the index of claimants is out of date"
+    if provider.pollers != {record.holder: record for record in polling}:
+        yield "the index of pollers is out of date"
 
 
 def _check_limits(provider: Provider) -> Iterator[str]:

@@ -54,7 +54,7 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
         # Try the token request at the holder's place in the queue (`tag`). The result is not stored.
         queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
         turn = queue.take(need, need, wait=True, may_sleep=True)
-        is_unchanged = turn.sleeps and turn.claim.depth == record.claim_depth
+        is_unchanged = turn.sleeps and turn.earmark.depth == record.claim_depth
         wait_ms = turn.throttled.retry_after_ms if turn.throttled and is_unchanged else 0
     # A call that cannot be admitted by its deadline is woken now, so that it fails early.
     # A `deadline_ms` of 0 means no deadline.

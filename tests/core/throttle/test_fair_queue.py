@@ -97,7 +97,7 @@ def test_parallel_calls_do_not_multiply_an_agents_share(harness):
 
 
 def test_full_queue_still_accepts_another_priority(harness, monkeypatch):
-    monkeypatch.setattr(fair_queue, "CLAIMS_MAX", 2)
+    monkeypatch.setattr(fair_queue, "EARMARKS_MAX", 2)
     harness.acquire(240)
     for priority in (LOW, LOW, LOW, HIGH):
         harness.acquire(who=caller(priority=priority), wait=True)

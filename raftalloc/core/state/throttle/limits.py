@@ -261,7 +261,7 @@ class Provider:
         health: The health of the whole provider.
         limits: By scope.
         holders: The latest record of each, by holder ID.
-        claimants: Derived: the polling holders that have an earmark. No decision depends on their order.
+        pollers: Derived: the polling holders that have an earmark. No decision depends on their order.
         circuits: The health of quotas, agents and models that have had errors.
         tallies: Recent outcomes by circuit, least recently reported first.
     """
@@ -271,7 +271,7 @@ class Provider:
     clock: int = 0
     limits: dict[str, Limit] = field(default_factory=dict)
     holders: dict[str, RateDrawn] = field(default_factory=dict)
-    claimants: dict[str, RateDrawn] = field(default_factory=dict)
+    pollers: dict[str, RateDrawn] = field(default_factory=dict)
     sleepers: Sleepers = field(default_factory=Sleepers)
     circuits: dict[Circuit, Health] = field(default_factory=dict)
     tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
@@ -311,7 +311,7 @@ class Provider:
     def waiters(self, now_ms: int) -> list[RateDrawn]:
         """Return the queued holders whose last token request got nothing."""
         # A busy holder also has an earmark after a grant, but then no `reason`.
-        records = self.claimants.values()
+        records = self.pollers.values()
         polling = (record for record in records if record.reason and record.claim_until_ms > now_ms)
         return [*polling, *self.sleepers.records.values()]
 
@@ -322,12 +322,12 @@ class Provider:
         if record.sleeps_for:
             self.sleepers.add(record)
         if record.claim and not record.sleeps_for:
-            self.claimants[record.holder] = record
+            self.pollers[record.holder] = record
         else:
-            self.claimants.pop(record.holder, None)
+            self.pollers.pop(record.holder, None)
 
     def pop_holder(self, holder: str) -> RateDrawn:
-        self.claimants.pop(holder, None)
+        self.pollers.pop(holder, None)
         self.sleepers.discard(holder)
         return self.holders.pop(holder)
 

@@ -37,7 +37,7 @@ def awaited_scope(record: RateDrawn) -> str:
 
 
 @dataclass(slots=True)
-class _Claims:
+class _Earmarks:
     """The earmarks on one scope in queue order.
 
     `columns[dimension][i]` is what the holder at `places[i]` has earmarked, and `totals` has each column's sum.
@@ -64,7 +64,7 @@ class Sleepers:
     groups: dict[Group, list[Place]] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
     by_agent: dict[tuple[str, int], list[Place]] = field(default_factory=dict)
-    _claims: dict[str, _Claims] = field(default_factory=dict)
+    _earmarks: dict[str, _Earmarks] = field(default_factory=dict)
 
     def add(self, record: RateDrawn) -> None:
         """Index a holder that has gone to sleep."""
@@ -77,14 +77,14 @@ class Sleepers:
         insort(self.by_agent.setdefault((record.agent, record.rank), []), place)
         self._count(awaited_scope(record), 1)
         for scope in record.scopes[: record.claim_depth]:
-            if scope not in self._claims:
-                self._claims[scope] = _Claims()
-            claims = self._claims[scope]
-            position = bisect_left(claims.places, place)
-            claims.places.insert(position, place)
-            for dimension, column in claims.columns.items():
+            if scope not in self._earmarks:
+                self._earmarks[scope] = _Earmarks()
+            earmarks = self._earmarks[scope]
+            position = bisect_left(earmarks.places, place)
+            earmarks.places.insert(position, place)
+            for dimension, column in earmarks.columns.items():
                 column.insert(position, amounts.get(dimension, 0))
-                claims.totals[dimension] += column[position]
+                earmarks.totals[dimension] += column[position]
 
     def discard(self, holder: str) -> None:
         """Remove a holder, if it is asleep."""
@@ -98,26 +98,26 @@ class Sleepers:
         _remove(self.by_agent, (record.agent, record.rank), place)
         self._count(awaited_scope(record), -1)
         for scope in record.scopes[: record.claim_depth]:
-            claims = self._claims[scope]
-            position = bisect_left(claims.places, place)
-            del claims.places[position]
-            for dimension, column in claims.columns.items():
-                claims.totals[dimension] -= column.pop(position)
-            if not claims.places:
-                del self._claims[scope]
+            earmarks = self._earmarks[scope]
+            position = bisect_left(earmarks.places, place)
+            del earmarks.places[position]
+            for dimension, column in earmarks.columns.items():
+                earmarks.totals[dimension] -= column.pop(position)
+            if not earmarks.places:
+                del self._earmarks[scope]
 
-    def claimed_before(self, place: Place, scope: str, dimension: str, holder: str) -> int:
+    def earmarked_before(self, place: Place, scope: str, dimension: str, holder: str) -> int:
         """Return the amount that sleepers ahead of `place` have earmarked, other than `holder`."""
-        claims = self._claims.get(scope)
-        if claims is None:
+        earmarks = self._earmarks.get(scope)
+        if earmarks is None:
             return 0
-        column = claims.columns[dimension]
-        position = bisect_left(claims.places, place)
+        column = earmarks.columns[dimension]
+        position = bisect_left(earmarks.places, place)
         # Sum from the nearer end. Callers join near the back and are served at the front, so that is short.
         if 2 * position <= len(column):
             total = sum(column[:position])
         else:
-            total = claims.totals[dimension] - sum(column[position:])
+            total = earmarks.totals[dimension] - sum(column[position:])
         # A sleeper that requests tokens again is still indexed, but must not wait for its own earmark.
         own = self.records.get(holder)
         if own and place_of(own) < place and scope in own.scopes[: own.claim_depth]:
