@@ -110,7 +110,7 @@ from raftalloc.core.quota import delegation
 from raftalloc.core.quota.corrections import adjust_spending
 from raftalloc.core.settle import ExpireBatch, due_ms, settle
 from raftalloc.core.state.root import State
-from raftalloc.core.throttle import draws, limits, sleepers, timers
+from raftalloc.core.throttle import limits, sleepers, timers, token_requests
 
 Result = TypeVar("Result")
 
@@ -363,11 +363,11 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case throttle.ResumeProvider():
             return limits.resume_provider(state, command)
         case throttle.DrawRate():
-            return draws.draw(state, command, origin.principal, state.now_ms)
+            return token_requests.request_tokens(state, command, origin.principal, state.now_ms)
         case throttle.AcquirePermit():
-            return draws.acquire(state, command, origin.principal, state.now_ms)
+            return token_requests.acquire(state, command, origin.principal, state.now_ms)
         case throttle.SettlePermit():
-            return draws.settle(state, command, origin.principal)
+            return token_requests.settle(state, command, origin.principal)
         case throttle.DropClaims():
             return sleepers.drop_claims(state, command)
         case SetPrices():

@@ -68,12 +68,12 @@ TYPES_IN_NAME = re.compile(r"_(counter|gauge|histogram|summary|untyped)(_|$)")
 
 
 def throttle_events() -> list[events.Event]:
-    """A charged call, an opened breaker, a 429 and a throttled draw."""
+    """A charged call, an opened breaker, a 429 and a throttled token request."""
     cluster = ThrottleHarness(rate(10))
     cluster.acquire()
     holder = Holder(cluster)
     holder.report(failures=20, rate_limited=1)
-    holder.draw(need=cost(1))
+    holder.request_tokens(need=cost(1))
     return [record.event for _, records in cluster.history for record in records]
 
 

@@ -88,14 +88,14 @@ def test_long_periods_in_limits_become_budgets():
         "api_quota.a": "600/min",
         "query_capacity": "1000/hour",
     }
-    node = parse_quota_node("team", {"limits": limits, "budgets": {"gpu": "1h/week"}}, path="")
-    assert dict(node.limits) == {
+    quota = parse_quota_node("team", {"limits": limits, "budgets": {"gpu": "1h/week"}}, path="")
+    assert dict(quota.limits) == {
         "cpu": 2000,
         "api_quota": 10_000_000,
         "api_quota.a": 600_000,
         "query_capacity": 1_000_000,
     }
-    assert format_budgets(node.allowance.budgets) == {
+    assert format_budgets(quota.allowance.budgets) == {
         "api_quota": "10000/day,preempt",
         "gpu": "1h/week",
         "query_capacity": "1000/1h,preempt",
@@ -103,9 +103,9 @@ def test_long_periods_in_limits_become_budgets():
 
 
 def test_cap_keeps_the_warnings_of_the_budget_it_replaces():
-    node = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,warn=50%"}}, path="")
-    update_quota_node(node, {"limits": {"api_quota": "7/hour"}})
-    assert format_budgets(node.allowance.budgets) == {"api_quota": "7/1h,preempt,warn=50%"}
+    quota = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,warn=50%"}}, path="")
+    update_quota_node(quota, {"limits": {"api_quota": "7/hour"}})
+    assert format_budgets(quota.allowance.budgets) == {"api_quota": "7/1h,preempt,warn=50%"}
 
 
 @pytest.mark.parametrize("keys", [("limits", "budgets"), ("agent_limits",), ("nominal",)])
@@ -154,9 +154,12 @@ def test_caps_are_replaced_with_the_limits_and_other_budgets_are_not(run, tmp_pa
 
 
 def test_replacing_the_budgets_keeps_a_cap():
-    node = parse_quota_node("team", {"limits": {"api_quota": "7/day"}}, path="")
-    update_quota_node(node, {"budgets": {"gpu": "1h/day"}})
-    assert format_budgets(node.allowance.budgets) == {"api_quota": "7/day,preempt", "gpu": "1h/day"}
+    quota = parse_quota_node("team", {"limits": {"api_quota": "7/day"}}, path="")
+    update_quota_node(quota, {"budgets": {"gpu": "1h/day"}})
+    assert format_budgets(quota.allowance.budgets) == {
+        "api_quota": "7/day,preempt",
+        "gpu": "1h/day",
+    }
 
 
 @pytest.mark.slow

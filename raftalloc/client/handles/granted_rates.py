@@ -42,7 +42,7 @@ class GrantedRates:
 
     def _find_driver(self, kind: str, model: str) -> Driver:
         if (kind, model) not in self._drivers:
-            # If the allocation has ended, the cluster rejects this driver's first draw.
+            # If the allocation has ended, the cluster rejects this driver's first token request.
             caller = copy.copy(self._drivers[kind, ""].state.caller)
             caller.model = model
             self._drivers[kind, model] = self._registry.driver(caller)

@@ -50,7 +50,7 @@ class ThrottleService(generated.ThrottleService):
     async def await_turn(
         self, request: throttle_pb2.AwaitTurnRequest, *, timeout: float | None = None
     ) -> throttle_pb2.AwaitTurnResponse:
-        """Wait until a sleeping holder should draw. `timeout` bounds an outage, not the wait."""
+        """Wait until a sleeping holder should request tokens. `timeout` bounds an outage, not the wait."""
         return await self._caller.long_poll(
             self._method("AwaitTurn"),
             request,

@@ -1,7 +1,7 @@
 """Admit calls during an outage, against the balances that the cluster last reported.
 
 The limiters of a process share one balance for each budget, so together they stay within it. Their
-bills are cumulative, so the first draw after the outage charges each call once.
+bills are cumulative, so the first token request after the outage charges each call once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Predict how many tokens a limiter should draw ahead."""
+"""Predict how many tokens a limiter should request ahead."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Final
 from raftalloc.client.throttle.cost import ZERO, Cost, add, subtract
 
 GROWTH_MAX: Final = 16
-"""The most that one draw multiplies recent use by, so that a short burst cannot hoard tokens."""
+"""The most that one token request multiplies recent use by, so that a short burst cannot hoard tokens."""
 
 
 class DemandEstimator:
-    """Extrapolates the rate at which tokens were spent since the previous draw."""
+    """Extrapolates the rate at which tokens were spent since the previous token request."""
 
     def __init__(self) -> None:
         self._since = -math.inf

@@ -1,4 +1,4 @@
-"""Draw from a server of release 0.2.0, which rejects the fields that were added since."""
+"""Request tokens from a server of release 0.2.0, which rejects the fields that were added since."""
 
 from __future__ import annotations
 

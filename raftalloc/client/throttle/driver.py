@@ -19,7 +19,11 @@ from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle import downgrade
 from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
-from raftalloc.client.throttle.state import DRAW_DEADLINE_S, DRAW_TIMEOUT_S, LimiterState
+from raftalloc.client.throttle.state import (
+    TOKEN_REQUEST_DEADLINE_S,
+    TOKEN_REQUEST_TIMEOUT_S,
+    LimiterState,
+)
 from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
@@ -34,14 +38,14 @@ if TYPE_CHECKING:
 # Tokens must expire while the machine is suspended. On Linux, CLOCK_MONOTONIC stops then.
 clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 BACKGROUND_DELAY_S: Final = 0.1
-"""How long a draw that no one is waiting for may wait to share a log entry."""
+"""How long a token request that no one is waiting for may wait to share a log entry."""
 
 _log = logging.getLogger(__name__)
 _drivers: Final[weakref.WeakSet[Driver]] = weakref.WeakSet()
 
 
 class Driver:
-    """Sends one limiter's draws. While idle it has no task or timer, and can be collected.
+    """Sends one limiter's token requests. While idle it has no task or timer, and can be collected.
 
     Attributes:
         state: The state machine. Use it through `update`, or while holding `lock`.
@@ -87,8 +91,10 @@ class Driver:
         """Try once to report the bill now. Any loop may await this."""
         with self.lock:
             target = self.state.flush(clock())
-        deadline = clock() + 3 * DRAW_TIMEOUT_S
-        while self.state.draws_ended < target and not self._is_closed and clock() < deadline:
+        deadline = clock() + 3 * TOKEN_REQUEST_TIMEOUT_S
+        while (
+            self.state.token_requests_ended < target and not self._is_closed and clock() < deadline
+        ):
             self.wake()
             await asyncio.sleep(0.005)
 
@@ -96,12 +102,12 @@ class Driver:
         return self.state.meter.pricing
 
     def await_pricing(self) -> Iterator[float]:
-        """Yield the seconds to sleep until a draw has told how calls are priced, or has failed."""
+        """Yield the seconds to sleep until a token request has told how calls are priced, or has failed."""
         with self.update() as state:
             target = state.ask_pricing(clock())
-        deadline = clock() + DRAW_DEADLINE_S
+        deadline = clock() + TOKEN_REQUEST_DEADLINE_S
         delay = 0.001
-        while state.draws_ended < target and not state.is_cut_off and clock() < deadline:
+        while state.token_requests_ended < target and not state.is_cut_off and clock() < deadline:
             yield delay
             delay = min(2 * delay, 0.02)
 
@@ -154,22 +160,22 @@ class Driver:
             self._sleep.cancel()
             self._sleep = None
         if request is not None:
-            self._task = self.loop.create_task(self._draw(request))
-            self._task.add_done_callback(self._on_draw_done)
+            self._task = self.loop.create_task(self._request_tokens(request))
+            self._task.add_done_callback(self._on_request_done)
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self.loop.call_later(delay, self._poll) if delay < math.inf else None
 
-    async def _draw(self, request: throttle_pb2.DrawRequest) -> None:
+    async def _request_tokens(self, request: throttle_pb2.DrawRequest) -> None:
         leave_trace()
         try:
             response = await self._send(request)
         except RaftallocError as error:
-            _log.debug("draw on rate limit %s failed: %s", request.caller.name, error)
+            _log.debug("token request on rate limit %s failed: %s", request.caller.name, error)
             with self.update() as state:
                 state.on_error(error, clock())
-        except Exception as error:  # noqa: BLE001 - a draw without a result would hang waiters
-            _log.exception("draw on rate limit %s failed", request.caller.name)
+        except Exception as error:  # noqa: BLE001 - a token request without a result would hang waiters
+            _log.exception("token request on rate limit %s failed", request.caller.name)
             with self.update() as state:
                 state.on_error(Unavailable(repr(error)), clock())
         else:
@@ -177,7 +183,7 @@ class Driver:
                 state.on_response(response, clock())
 
     async def _send(self, request: throttle_pb2.DrawRequest) -> throttle_pb2.DrawResponse:
-        timeout = DRAW_TIMEOUT_S if self._is_closed else DRAW_DEADLINE_S
+        timeout = TOKEN_REQUEST_TIMEOUT_S if self._is_closed else TOKEN_REQUEST_DEADLINE_S
         if clock() >= self._downgraded_until:
             delay = BACKGROUND_DELAY_S if self.state.is_background and not self._is_closed else 0
             try:
@@ -196,7 +202,7 @@ class Driver:
     async def _await_turn(self) -> None:
         leave_trace()
         request = self.state.turn_request()
-        while not (await self._service.await_turn(request, timeout=DRAW_TIMEOUT_S)).ready:
+        while not (await self._service.await_turn(request, timeout=TOKEN_REQUEST_TIMEOUT_S)).ready:
             pass
 
     def _on_sleep_done(self, task: asyncio.Task[None]) -> None:
@@ -206,11 +212,11 @@ class Driver:
             with self.update() as state:
                 state.on_wake(clock(), is_turn=not failure)
 
-    def _on_draw_done(self, task: asyncio.Task[None]) -> None:
-        # `_draw` cannot handle this: a task that is cancelled before it starts runs no code.
+    def _on_request_done(self, task: asyncio.Task[None]) -> None:
+        # `_request_tokens` cannot handle this: a task that is cancelled before it starts runs no code.
         if task.cancelled() and not self._is_closed:
             with self.update() as state:
-                state.on_error(Unavailable("the draw was cancelled"), clock())
+                state.on_error(Unavailable("the token request was cancelled"), clock())
 
 
 def _disown_all() -> None:

@@ -55,7 +55,7 @@ LIMIT: Final = ErrorScope.LIMIT
 
 @dataclass(slots=True)
 class Feedback:
-    """The outcomes to report in one draw. `scope` is that of the error that stops calls longest."""
+    """The outcomes to report in one token request. `scope` is that of the error that stops calls longest."""
 
     successes: int = 0
     failures: int = 0
@@ -115,6 +115,6 @@ class Feedback:
 
 
 def _sanitize(text: str) -> str:
-    """Make a provider's text valid, because the cluster would reject the whole draw."""
+    """Make a provider's text valid, because the cluster would reject the whole token request."""
     printable = "".join(filter(str.isprintable, text[:REASON_BYTES_MAX]))
     return printable.encode()[:REASON_BYTES_MAX].decode(errors="ignore")

@@ -1,6 +1,6 @@
 """The client's account of its hold.
 
-Every granted token is in stock, in flight or used. A draw renews the first two and reports the
+Every granted token is in stock, in flight or used. A token request renews the first two and reports the
 third, and the cluster releases the rest. Tokens are therefore given back by forgetting them.
 """
 
@@ -29,7 +29,7 @@ class Hold:
         self._ceiling = ZERO  # `admitted` plus the stock.
         self._ended = ZERO  # The part of `admitted` that is no longer in flight.
         self._correction = ZERO  # The use to report, less `_ended`.
-        self._overrun = ZERO  # Use above the estimates that no draw has confirmed.
+        self._overrun = ZERO  # Use above the estimates that no token request has confirmed.
         self._overrun_sent = ZERO
         self._grants: deque[tuple[float, Cost]] = deque()
         self._next_expiry = math.inf
@@ -102,7 +102,7 @@ class Hold:
         self._ceiling = minimum(self._ceiling, add(self.admitted, limit))
 
     def report(self) -> tuple[Cost, Cost]:
-        """Return the cumulative use and the amount to keep, for a draw."""
+        """Return the cumulative use and the amount to keep, for a token request."""
         self._overrun_sent = self._overrun
         used = add(self._ended, self._correction)
         return (self.admitted[0], *used[1:]), add(self.stock, self.in_flight)

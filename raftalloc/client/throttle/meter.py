@@ -22,7 +22,7 @@ class Meter:
         admitted: The estimates of all admitted calls.
         guard: A call may start unless `(ceiling - admitted - estimate) & guard`. 0 without a budget.
         is_recorded: Whether the cluster keeps bills.
-        need: The estimate that the latest draw had to cover.
+        need: The estimate that the latest token request had to cover.
         pricing: How the cluster prices calls. None before rules version 4.
         knows_pricing: Whether `pricing` is from a reply, and has not been doubted since.
         takes_cost: Whether bills should carry the costs of calls.
@@ -57,7 +57,7 @@ class Meter:
         return not (self.ceiling - self.admitted - estimate) & self.guard
 
     def settle(self, estimate: Bill, actual: Bill, is_estimated: bool) -> bool:
-        """End a call. Return whether underestimates have grown enough to need a draw."""
+        """End a call. Return whether underestimates have grown enough to need a token request."""
         self._ended += estimate
         if is_estimated:
             self._estimated += actual
@@ -85,7 +85,7 @@ class Meter:
     def read(
         self, head: Waiter | None, queue: WaitQueue, kept_calls: int, wanted_calls: int
     ) -> MeterReading:
-        """Give back surplus stock, and describe the bill for a draw that keeps and wants these calls."""
+        """Give back surplus stock, and describe the bill for a token request that keeps and wants these calls."""
         self._sample = self.admitted - self._sampled_until or self._sample
         self._sampled_until = self.admitted
         self._overrun = 0
@@ -133,7 +133,7 @@ class Meter:
                 self.ceiling += bills.from_proto(grant.granted)
 
     def on_refused(self, *, is_unpriced: bool) -> None:
-        """Record that a budget refused the draw, after taking its reading."""
+        """Record that a budget refused the token request, after taking its reading."""
         self._confirmed = self._sent
         self.is_recorded = True
         self.guard = SIGNS

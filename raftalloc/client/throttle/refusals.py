@@ -29,12 +29,12 @@ _FAIL_FAST: Final = {
 
 
 @dataclass(slots=True)
-class DrawRefusal:
+class TokenRefusal:
     """The cluster's reason for not granting `need`.
 
     Attributes:
         sleeper: The call for which the cluster will send a wake-up, if any.
-        recheck_at: When to draw again without one.
+        recheck_at: When to request tokens again without one.
     """
 
     throttled: throttle_pb2.Throttled
@@ -68,7 +68,7 @@ class DrawRefusal:
         return wait > 0 and self.received_at + wait > waiter.deadline and self.covers(waiter.cost)
 
     def covers(self, cost: Cost) -> bool:
-        """Check whether a draw for `cost` would have been refused too."""
+        """Check whether a token request for `cost` would have been refused too."""
         return self.halts or (any(self.need) and fits(self.need, cost))
 
     def to_error(self, now: float) -> RateLimited:

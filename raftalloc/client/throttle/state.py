@@ -1,7 +1,7 @@
 """The limiter as a state machine, without I/O, locks or a clock.
 
-A driver calls `poll` at the time given by `next_poll`, sends the draw that it returns, and passes
-the result to `on_response` or `on_error`. At most one draw is outstanding. While `is_asleep`, the
+A driver calls `poll` at the time given by `next_poll`, sends the token request that it returns, and passes
+the result to `on_response` or `on_error`. At most one token request is outstanding. While `is_asleep`, the
 driver also waits in `AwaitTurn`, and calls `on_wake` when that ends. Times are seconds on a
 monotonic clock that keeps running while the machine is suspended.
 """
@@ -35,7 +35,7 @@ from raftalloc.client.throttle.refusals import (
     BUDGET_REFUSALS,
     COST_EXCEEDS_BURST,
     RECHECK_S,
-    DrawRefusal,
+    TokenRefusal,
     cost_exceeds_burst,
     rate_limited,
 )
@@ -43,17 +43,17 @@ from raftalloc.client.throttle.waiters import Source, Waiter, WaitQueue
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, ReplicaFailed, Unavailable
 from raftalloc.values.rates import COUNT_MAX
 
-DRAW_TIMEOUT_S: Final = 1.0
-"""The time after which a draw without a reply counts as an outage. A later grant cannot be spent."""
-DRAW_DEADLINE_S: Final = 5.0
-"""The time after which a driver gives up. A late place in line still counts, and repeating the draw
+TOKEN_REQUEST_TIMEOUT_S: Final = 1.0
+"""The time after which a token request without a reply counts as an outage. A later grant cannot be spent."""
+TOKEN_REQUEST_DEADLINE_S: Final = 5.0
+"""The time after which a driver gives up. A late place in line still counts, and repeating the token request
 sooner would keep an overloaded leader from ever catching up."""
 RENEW_INTERVAL_S: Final = 4.0
 USAGE_DELAY_S: Final = 1.5
-"""The longest time for which a settlement waits for the next draw."""
+"""The longest time for which a settlement waits for the next token request."""
 AWAIT_TURN_MS: Final = 600_000
 NEXT_CALL_S: Final = 0.002
-"""How long an urgent report waits, so that the next call of a loop can share its draw."""
+"""How long an urgent report waits, so that the next call of a loop can share its token request."""
 
 _FALLBACK: Final = Source(is_fallback=True)
 _PROBE_RESULTS: Final = {
@@ -63,7 +63,7 @@ _PROBE_RESULTS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class _Draw:
+class _TokenRequest:
     need: Cost
     feedback: Feedback
     non_waiting: list[Waiter]
@@ -79,7 +79,7 @@ class _Outage:
 
 
 class LimiterState:
-    """Decides which calls to admit, and when and how much to draw."""
+    """Decides which calls to admit, and when to request tokens and how many."""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class LimiterState:
         self._probe = DrawRequest.PROBE_UNSPECIFIED
         self._stopped: RaftallocError | None = None
 
-        self._draw: _Draw | None = None
+        self._outstanding: _TokenRequest | None = None
         self._sequence = 0
         self._is_in_line = False
         self._sent_at = -math.inf
@@ -121,12 +121,12 @@ class LimiterState:
         self._report_at = math.inf  # When to tell the cluster about local changes.
         self._deferred_at = math.inf  # The same, for changes that no one is waiting for.
         self.is_background = False
-        """Whether the latest draw only renews the hold or reports deferred use."""
+        """Whether the latest token request only renews the hold or reports deferred use."""
 
-        # The results of the latest draw.
+        # The results of the latest token request.
         self._held_until = -math.inf
-        self._max_cost: Cost | None = LARGEST  # None if it must be fetched before drawing more.
-        self._refusal: DrawRefusal | None = None
+        self._max_cost: Cost | None = LARGEST  # None if it must be fetched before requesting more.
+        self._refusal: TokenRefusal | None = None
         self._outage: _Outage | None = None
 
     @property
@@ -249,15 +249,15 @@ class LimiterState:
         self._report_soon()
 
     def flush(self, now: float) -> int:
-        """Report the bill at once. Return the value of `draws_ended` from which that is done."""
+        """Report the bill at once. Return the value of `token_requests_ended` from which that is done."""
         if not self.meter.has_news:
             return 0
         self._report_at = now
         return self._sequence + 1
 
     def ask_pricing(self, now: float) -> int:
-        """Draw at once to learn `Meter.pricing`. Return the value of `draws_ended` from which it is known."""
-        if self._draw is not None:
+        """Ask for `Meter.pricing` at once. Return the value of `token_requests_ended` from which it is known."""
+        if self._outstanding is not None:
             return self._sequence
         self._report_at = now
         return self._sequence + 1
@@ -268,8 +268,8 @@ class LimiterState:
         return self._stopped is not None or self._outage is not None
 
     @property
-    def draws_ended(self) -> int:
-        return self._sequence - (self._draw is not None)
+    def token_requests_ended(self) -> int:
+        return self._sequence - (self._outstanding is not None)
 
     def report_remaining(self, remaining: dict[str, int], admitted_at: float) -> None:
         """Note the amounts that the provider had left after the call admitted at that time."""
@@ -298,21 +298,21 @@ class LimiterState:
         self._queue.fail_all(error)
 
     def close(self, error: RaftallocError, now: float) -> DrawRequest | None:
-        """Stop for good, and return the last draw to send. It supersedes an outstanding one."""
+        """Stop for good, and return the last token request to send. It supersedes an outstanding one."""
         is_known = now < self._held_until or self._is_in_line or self._fallback.is_leased(now)
         self.stop(error)
         self._hold.charge_in_flight()
         self.meter.charge_in_flight()
         if self._probe == DrawRequest.PROBE_RUNNING:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
-        if self._draw is not None:
-            self._feedback.restore(self._draw.feedback, now)
+        if self._outstanding is not None:
+            self._feedback.restore(self._outstanding.feedback, now)
         elif (
             not (is_known or self.meter.has_news)
             and self._report_at == self._deferred_at == math.inf
         ):
             return None
-        request = self._start_draw(now)
+        request = self._start_request(now)
         request.running = 0
         return request
 
@@ -320,22 +320,22 @@ class LimiterState:
         """Return when `poll` next has work, which may be in the past, or infinity."""
         head = self._queue.head
         if head is not None and self._outage is not None:
-            return min(self._next_draw(), self._fallback.ready_at(head.cost, now))
-        return self._next_draw()
+            return min(self._next_request_at(), self._fallback.ready_at(head.cost, now))
+        return self._next_request_at()
 
     def poll(self, now: float) -> DrawRequest | None:
-        """Admit the waiters that can go, and return a draw if one is due."""
+        """Admit the waiters that can go, and return a token request if one is due."""
         self._serve(now)
-        if now < self._next_draw():
+        if now < self._next_request_at():
             return None
-        if self._draw is None:
-            return self._start_draw(now)
-        self._overdue_at = now + DRAW_TIMEOUT_S
+        if self._outstanding is None:
+            return self._start_request(now)
+        self._overdue_at = now + TOKEN_REQUEST_TIMEOUT_S
         self._on_unreachable(None, now)
         return None
 
     def on_response(self, response: DrawResponse, now: float) -> None:
-        """Apply the response to the outstanding draw."""
+        """Apply the response to the outstanding token request."""
         max_cost = tuple(each or COUNT_MAX for each in costs.from_proto(response.max_cost))
         self._pacer.update(response, max_cost)
         if response.fresh and self._probe == DrawRequest.PROBE_RUNNING:
@@ -354,12 +354,12 @@ class LimiterState:
         if any(granted) and now >= expires_at:
             self.on_error(Unavailable("the grant expired before it arrived"), now)
             return
-        draw = self._end_draw()
+        sent = self._end_request()
         self._outage = None
         if any(granted):
             self._hold.add_grant(granted, expires_at)
         if response.HasField("throttled"):
-            self._refusal = self._read_refusal(response, draw, now)
+            self._refusal = self._read_refusal(response, sent, now)
         self._update_halts(now)
         self._recheck_breaker(now)
 
@@ -370,11 +370,13 @@ class LimiterState:
             self._report_soon()  # An unused probe must be given back.
         self._serve(now)
         if any(granted):
-            self._schedule_report(draw, granted, max_cost, now)
-            for waiter in draw.non_waiting:  # More draws for these would amount to waiting.
+            self._schedule_report(sent, granted, max_cost, now)
+            for (
+                waiter
+            ) in sent.non_waiting:  # More token requests for these would amount to waiting.
                 self.time_out(waiter, now)
         elif self._refusal is not None:
-            self._fail_refused(self._refusal, draw, now)
+            self._fail_refused(self._refusal, sent, now)
 
     def _recheck_breaker(self, now: float) -> bool:
         """Ask again at once if an unreported success may close an open breaker."""
@@ -385,32 +387,36 @@ class LimiterState:
         self._report_at = now
         return True
 
-    def _read_refusal(self, response: DrawResponse, draw: _Draw, now: float) -> DrawRefusal:
-        refusal = DrawRefusal(response.throttled, draw.need, now)
+    def _read_refusal(
+        self, response: DrawResponse, sent: _TokenRequest, now: float
+    ) -> TokenRefusal:
+        refusal = TokenRefusal(response.throttled, sent.need, now)
         if response.asleep:
             self._provider = response.name
-            refusal.sleeper = draw.head
+            refusal.sleeper = sent.head
             refusal.recheck_at = math.inf
             if response.fallback_ms:  # Keep the share, and notice an outage when the turn is late.
                 renew_at = now + response.fallback_ms / 2000
                 refusal.recheck_at = min(refusal.retry_at + RECHECK_S, renew_at)
         return refusal
 
-    def _schedule_report(self, draw: _Draw, granted: Cost, max_cost: Cost, now: float) -> None:
+    def _schedule_report(
+        self, sent: _TokenRequest, granted: Cost, max_cost: Cost, now: float
+    ) -> None:
         """Decide when to report what became of a grant."""
         has_stock = any(self._hold.stock)
         deferral = self._pacer.deferral(granted)
         if granted[0] == max_cost[0] and not self._hold.stock[0]:
-            # The bucket cannot refill while all of it is held. In a long line, saving a draw matters more.
-            is_long_line = draw.head is not None and now - draw.head.since > RECHECK_S
+            # The bucket cannot refill while all of it is held. In a long line, saving a token request matters more.
+            is_long_line = sent.head is not None and now - sent.head.since > RECHECK_S
             self._report_at = min(self._report_at, now + NEXT_CALL_S if is_long_line else now)
         elif has_stock or not deferral:
             self._report_soon()
         else:
             self._deferred_at = min(self._deferred_at, self._sent_at + deferral)
 
-    def _fail_refused(self, refusal: DrawRefusal, draw: _Draw, now: float) -> None:
-        is_too_late = 0 < draw.timeout_ms < refusal.throttled.earliest_ms
+    def _fail_refused(self, refusal: TokenRefusal, sent: _TokenRequest, now: float) -> None:
+        is_too_late = 0 < sent.timeout_ms < refusal.throttled.earliest_ms
         affects_all = refusal.fails_fast or is_too_late or refusal.sleeper is not None
         for waiter in list(self._queue if affects_all else self._queue.non_waiting):
             if self._is_refused(waiter, now):
@@ -420,19 +426,19 @@ class LimiterState:
             refusal.recheck_at = now
 
     def on_error(self, error: RaftallocError, now: float) -> None:
-        """Handle the failure of the outstanding draw, which may or may not have been applied."""
-        draw = self._end_draw()
+        """Handle the failure of the outstanding token request, which may or may not have been applied."""
+        sent = self._end_request()
         if isinstance(error, (Unavailable, OutcomeUnknown, ReplicaFailed)):
-            self._feedback.restore(draw.feedback, now)
+            self._feedback.restore(sent.feedback, now)
             self._on_unreachable(error, now)
             return
         self._outage = None
         if isinstance(error, Rejected) and error.code == COST_EXCEEDS_BURST:
             head = self._queue.head
-            if head is not None and head.cost == draw.need and not head.is_prepaid:
+            if head is not None and head.cost == sent.need and not head.is_prepaid:
                 self._queue.resolve(head, error)
             if self._queue.head is not None:
-                self._max_cost = None  # Find all oversized calls with one draw.
+                self._max_cost = None  # Find all oversized calls with one token request.
             return
         if isinstance(error, Rejected) and error.code in BUDGET_REFUSALS:
             self.meter.on_refused(is_unpriced=error.code == "UNPRICED_MODEL")
@@ -447,7 +453,7 @@ class LimiterState:
         self._queue.fail_all(error)
 
     def _on_unreachable(self, cause: RaftallocError | None, now: float) -> None:
-        """Start or continue an outage. Without a cause, the draw is still outstanding."""
+        """Start or continue an outage. Without a cause, the token request is still outstanding."""
         reason = cause or "no reply within a second"
         error = Unavailable(f"rate limiter {self.caller.name} cannot reach the cluster: {reason}")
         since = self._sent_at
@@ -482,7 +488,7 @@ class LimiterState:
                 self.meter.admitted += head.bill
                 self.meter.slack += head.slack
                 self._queue.resolve(head, _FALLBACK)
-                self._report_soon()  # Only a draw can detect the end of the outage.
+                self._report_soon()  # Only a token request can detect the end of the outage.
             else:
                 return
 
@@ -526,9 +532,11 @@ class LimiterState:
         self._fallback.paused_until = max(self._fallback.paused_until, until)
 
     def _is_refused(self, waiter: Waiter, now: float) -> bool:
-        """Check whether the latest draw is enough to fail a queued call without another."""
+        """Check whether the latest token request is enough to fail a queued call without another."""
         if self._outage is not None:
-            return waiter.timeout == 0 and (self._draw is not None or self._report_at < math.inf)
+            return waiter.timeout == 0 and (
+                self._outstanding is not None or self._report_at < math.inf
+            )
         refusal = self._refusal
         head = self._queue.head
         if refusal is None or head is None or now > max(refusal.recheck_at, self._pacer.ready_at):
@@ -552,8 +560,8 @@ class LimiterState:
     def _report_soon(self) -> None:
         self._report_at = min(self._report_at, self._sent_at + self._pacer.report_interval)
 
-    def _next_draw(self) -> float:
-        if self._draw is not None:
+    def _next_request_at(self) -> float:
+        if self._outstanding is not None:
             return self._overdue_at
         if self._refusal is not None and self._refusal.sleeper not in (None, self._queue.head):
             return self._pacer.ready_at  # The place in line is for a call that has gone.
@@ -572,8 +580,8 @@ class LimiterState:
             return self._pacer.ready_at
         return max(due, self._pacer.ready_at)
 
-    def _start_draw(self, now: float) -> DrawRequest:
-        need, want = self._size_draw(now)
+    def _start_request(self, now: float) -> DrawRequest:
+        need, want = self._size_request(now)
         used, keep = self._hold.report()
         head = self._queue.head
         timeout_ms = max(1, math.ceil((head.deadline - now) * 1000)) if head and head.timeout else 0
@@ -601,7 +609,9 @@ class LimiterState:
             request.prepaid.CopyFrom(
                 costs.to_proto(costs.minimum((0, *self._hold.prepaid[1:]), LARGEST))
             )
-        self._draw = _Draw(need, self._feedback, list(self._queue.non_waiting), head, timeout_ms)
+        self._outstanding = _TokenRequest(
+            need, self._feedback, list(self._queue.non_waiting), head, timeout_ms
+        )
         self.is_background = not (head or want[0] or self._is_in_line or self._report_at < math.inf)
         self._deferred_at = math.inf
         self._is_in_line = request.wait
@@ -609,12 +619,12 @@ class LimiterState:
         if self._probe != DrawRequest.PROBE_RUNNING:
             # A repeated result could be credited to a probe whose grant was lost.
             self._probe = DrawRequest.PROBE_UNSPECIFIED
-        self._sent_at, self._overdue_at = now, now + DRAW_TIMEOUT_S
-        self._pacer.record_draw(now)
+        self._sent_at, self._overdue_at = now, now + TOKEN_REQUEST_TIMEOUT_S
+        self._pacer.record_request(now)
         self._report_at = now + self._pacer.report_interval if any(self._hold.stock) else math.inf
         return request
 
-    def _size_draw(self, now: float) -> tuple[Cost, Cost]:
+    def _size_request(self, now: float) -> tuple[Cost, Cost]:
         """Give back surplus stock, and return the smallest and the largest useful grant."""
         head = self._queue.head
         ahead = self._demand.predict(
@@ -631,9 +641,9 @@ class LimiterState:
             return ZERO, costs.subtract(ahead, self._hold.stock)
         return head.cost, costs.add(self._queue.total, ahead)
 
-    def _end_draw(self) -> _Draw:
-        draw = self._draw
-        self._draw = None
+    def _end_request(self) -> _TokenRequest:
+        sent = self._outstanding
+        self._outstanding = None
         self._refusal = None
-        assert draw is not None, "no draw is outstanding"
-        return draw
+        assert sent is not None, "no token request is outstanding"
+        return sent

@@ -63,7 +63,7 @@ class Waiter:
 
 
 class WaitQueue:
-    """A FIFO queue, with running summaries so that a draw does not have to scan it.
+    """A FIFO queue, with running summaries so that a token request does not have to scan it.
 
     Attributes:
         head: The oldest waiter.

@@ -31,7 +31,7 @@ def apply_throttle_event(state: State, event: events.ThrottleEvent) -> None:
     provider = state.throttle.providers[event.name] = state.throttle.provider(event.name)
     match event:
         case events.RateDrawn():
-            _apply_drawn(state, provider, event)
+            _apply_holder_record(state, provider, event)
         case events.HoldExpired():
             _apply_expired(state, provider, event)
         case events.RateLimitSet():
@@ -82,7 +82,7 @@ def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) ->
         _store(state, provider, reconfigure(provider, _load(state, provider, each), spec))
 
 
-def _apply_drawn(state: State, provider: Provider, event: events.RateDrawn) -> None:
+def _apply_holder_record(state: State, provider: Provider, event: events.RateDrawn) -> None:
     is_reserved = event.rank == ALLOCATION_RANK and PROVIDER_SCOPE in event.scopes
     if is_reserved and UNRESERVED_SCOPE not in provider.limits:
         # Split the burst first, or the allocation's use would count against the other callers.

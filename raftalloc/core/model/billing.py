@@ -40,7 +40,7 @@ def cost_to_bill(cost: Vector) -> Vector:
 
 @dataclass(frozen=True, slots=True)
 class MeterReading:
-    """See `MeterReading` in throttle.proto. `itemized` is false if the draw had none."""
+    """See `MeterReading` in throttle.proto. `itemized` is false if the token request had none."""
 
     itemized: bool = False
     reported: Vector = ()

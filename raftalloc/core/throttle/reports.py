@@ -36,7 +36,7 @@ from raftalloc.core.throttle.circuits import Membership, Report
 from raftalloc.core.throttle.containment import apply_report
 
 
-def report_draw(
+def report_token_request(
     state: State, provider: Provider, route: Route | Rejection, command: DrawRate, principal: str
 ) -> Iterator[ThrottleEvent]:
     """Apply the feedback and the probe result in a limiter's token request.

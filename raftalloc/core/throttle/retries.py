@@ -22,7 +22,7 @@ from raftalloc.core.model.records import Outcome
 from raftalloc.core.model.throttle import AcquirePermit, DrawRate, Throttled
 from raftalloc.core.model.throttle_events import CallThrottled, RateDrawn
 from raftalloc.core.state.root import State
-from raftalloc.core.throttle import draws
+from raftalloc.core.throttle import token_requests
 from raftalloc.core.throttle.callers import provider_name
 from raftalloc.core.throttle.sleepers import DEADLINE_SLACK_MS
 
@@ -46,7 +46,9 @@ _INCIDENTAL: Final = (
 """The fields that can differ between two token requests although the holder's wait is the same."""
 
 
-def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) -> RateDrawn | None:
+def repeat_token_request(
+    state: State, command: DrawRate, principal: str, now_ms: int
+) -> RateDrawn | None:
     """Return the record that a token request would write, if it is only throttled again as before."""
     name = provider_name(state, command.caller, command.holder)
     previous = state.throttle.provider(name).holders.get(command.holder)
@@ -54,7 +56,9 @@ def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) ->
     # budget, which needs renewing.
     if not (command.sleep and previous and previous.reason) or command.billing.keep:
         return None
-    record, _ = _rehearse(draws.draw(state, command, principal, now_ms), previous)
+    record, _ = _rehearse(
+        token_requests.request_tokens(state, command, principal, now_ms), previous
+    )
     return record
 
 
@@ -66,8 +70,8 @@ def repeat_acquire(
         return None
     name = provider_name(state, command.caller, command.permit_id)
     previous = state.throttle.provider(name).holders.get(command.permit_id)
-    record, outcome = _rehearse(draws.acquire(state, command, principal, now_ms), previous)
-    throttled = draws.throttled_by(outcome) if outcome else None
+    record, outcome = _rehearse(token_requests.acquire(state, command, principal, now_ms), previous)
+    throttled = token_requests.throttled_by(outcome) if outcome else None
     if throttled is None:
         return None
     stays_asleep = record is not None
@@ -116,4 +120,4 @@ def _lapses_unless_stored(record: RateDrawn) -> bool:
     A fallback lease is the right to use a share of the rate during an outage (see `fallback`).
     """
     is_polling = record.claim and not record.sleeps_for
-    return bool(is_polling or draws.needs_renewal(record) or record.fallback_until_ms)
+    return bool(is_polling or token_requests.needs_renewal(record) or record.fallback_until_ms)

@@ -130,7 +130,7 @@ class Meter:
         return Quote(plan, caller, forecast, pricing)
 
     def _start(self, quote: Quote, permit: Permit, limit: str) -> Call:
-        pricing = quote.pricing()  # The permit's draw has just brought it up to date.
+        pricing = quote.pricing()  # The permit's token request has just brought it up to date.
         if (
             quote.plan.hides_cost
             and pricing

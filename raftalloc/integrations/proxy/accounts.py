@@ -1,6 +1,6 @@
 """Keep a cluster client for each token, and notice when the token is revoked.
 
-Every draw carries the caller's token, so the cluster enforces its bindings and the proxy needs no
+Every token request carries the caller's token, so the cluster enforces its bindings and the proxy needs no
 rights of its own. The periodic check covers free calls and running streams.
 """
 

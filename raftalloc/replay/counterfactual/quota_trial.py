@@ -41,10 +41,10 @@ class QuotaTrial:
 
     def install_command(self, state: State) -> ApplyQuotas | None:
         """Return a command that adds the rule; None if it is present or the quota is absent."""
-        node = current_quota_node(state, self.quota)
-        if node is None or self.rule in node.allowance.adjustments:
+        quota = current_quota_node(state, self.quota)
+        if quota is None or self.rule in quota.allowance.adjustments:
             return None
-        return ApplyQuotas((with_adjustment(node, self.rule),))
+        return ApplyQuotas((with_adjustment(quota, self.rule),))
 
     def preserve_rule(self, command: ApplyQuotas) -> ApplyQuotas:
         """Rewrite a baseline quota change so that it keeps the rule."""

@@ -1,7 +1,7 @@
-"""Convert the bills in draws and permits. `throttle_requests` defines those terms.
+"""Convert the bills in token requests and permits. `throttle_requests` defines those terms.
 
 A *bill* counts the requests and tokens of API calls, by priced dimension. A limiter sends its bills,
-together called a *reading*, with each draw. The cluster charges them to budgets, and keeps a *meter*
+together called a *reading*, with each token request. The cluster charges them to budgets, and keeps a *meter*
 per limiter to remember what it has charged.
 """
 
@@ -55,7 +55,7 @@ def parse_reading(request: pb.DrawRequest) -> MeterReading:
 
 
 def grant_to_proto(state: State, record: RateDrawn) -> pb.BudgetGrant | None:
-    """Describe the budget that a draw set aside. Return None unless its holder reports bills."""
+    """Describe the budget that a token request set aside. Return None unless its holder reports bills."""
     if not record.metered:
         return None
     meter = state.meters.find(record.name, record.holder)

@@ -1,6 +1,6 @@
 """Validate requests of the Throttle service and convert them to commands.
 
-Callers use a rate limit in one of two ways. A client-side limiter, the *holder*, *draws* tokens in
+Callers use a rate limit in one of two ways. A client-side limiter, the *holder*, requests tokens in
 bulk and spends them locally. A caller without a limiter acquires a *permit* for each call, and
 settles it afterwards. Both report the provider's responses as *feedback*.
 
@@ -117,7 +117,7 @@ def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
 
 
 def api_limit_names(provider: fleet_pb2.RegisterNodeRequest) -> list[str]:
-    """Return the names of the limits that a provider's `api_quota` draws from.
+    """Return the names of the limits that a provider's `api_quota` counts against.
 
     The kind `api_quota.openai` uses the limit `openai`. Plain `api_quota` uses the provider's ID.
     """
@@ -231,7 +231,7 @@ def parse_caller(caller: pb.ThrottleCaller) -> throttle.Caller:
 
 @lru_cache(_CALLERS_CACHED)
 def _parse_caller(data: bytes) -> throttle.Caller:
-    """Convert a serialized caller. Every draw of a limiter repeats it, so the result is cached."""
+    """Convert a serialized caller. Every token request of a limiter repeats it, so the result is cached."""
     caller = pb.ThrottleCaller.FromString(data)
     allocation_id = validation.optional_id("caller.allocation_id", caller.allocation_id)
     # An allocation implies the provider, so its name is then optional.

@@ -40,7 +40,7 @@ def set_limit_response(
 
 
 def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawResponse:
-    """Describe a draw: the tokens granted, or why none were, and the holder's timing rules."""
+    """Describe a token request: the tokens granted, or why none were, and the holder's timing rules."""
     limits_by_scope = state.throttle.provider(record.name).limits
     limits = [limits_by_scope[scope] for scope in record.scopes if scope in limits_by_scope]
     throttled = throttle.Throttled(

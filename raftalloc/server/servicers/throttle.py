@@ -27,8 +27,8 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.throttle import retries
 from raftalloc.core.throttle.callers import Route, find_route, provider_name
 from raftalloc.core.throttle.circuits import circuits_within
-from raftalloc.core.throttle.draws import throttled_by
 from raftalloc.core.throttle.limits import unknown_limit
+from raftalloc.core.throttle.token_requests import throttled_by
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.auth.authorizer import invalid_token
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from raftalloc.service.leader.waiting_room import WaitingRoom
 
 # An attempt takes about 1 ms if the line of waiters is full. An entry must stay under 100 ms.
-DRAWS_MAX: Final = 32
-"""Draws and settlements per log entry."""
+TOKEN_REQUESTS_MAX: Final = 32
+"""Token requests and settlements per log entry."""
 ACQUIRES_MAX: Final = 12
 """Acquire attempts of each priority per log entry."""
 _POLL_MS_MIN: Final = 20
@@ -141,7 +141,7 @@ class ThrottleServicer(ThrottleReads):
         self._clock = clock
         self._rng = rng
         self._room = room
-        self._draws = asyncio.Semaphore(DRAWS_MAX)
+        self._token_requests = asyncio.Semaphore(TOKEN_REQUESTS_MAX)
         self._acquires = {priority: asyncio.Semaphore(ACQUIRES_MAX) for priority in PRIORITIES}
         writer.add_handlers(self, "Throttle")
 
@@ -165,14 +165,14 @@ class ThrottleServicer(ThrottleReads):
         if (command.need or command.want) and not request.HasField("running"):
             call.authority.check(state, command)
             self._reject_under_concurrency_limit(command.caller, call)
-        if repeated := retries.repeat_draw(state, command, call.principal, self._now_ms()):
+        if repeated := retries.repeat_token_request(state, command, call.principal, self._now_ms()):
             call.authority.check(state, command)
             if repeated.sleeps_for:
                 self._room.keep_place((repeated.name, repeated.holder))
             return responses.draw_response(state, repeated, self._engine.index)
         # A report that waits for an entry does not look at the line, and must not hold up grants.
         is_background = call.delay_seconds and not (command.need or command.want)
-        async with nullcontext() if is_background else self._draws:
+        async with nullcontext() if is_background else self._token_requests:
             outcome = await self._writer.execute(command, _NO_KEY, call)
         state = self._engine.state
         name = provider_name(state, command.caller, command.holder)
@@ -182,7 +182,7 @@ class ThrottleServicer(ThrottleReads):
         return responses.draw_response(state, record, outcome.index)
 
     def _last_report(self, command: DrawRate, call: Call) -> DrawRate:
-        """Reduce an expired token's draw to its usage. Raises `Unauthenticated` if it wants or keeps more."""
+        """Reduce an expired token's token request to its usage. Raises `Unauthenticated` if it wants or keeps more."""
         meter = self._engine.state.meters.find(command.caller.name, command.holder)
         is_active = command.need or command.want or command.keep or command.billing.keep
         if is_active or meter is None or meter.principal != call.principal:
@@ -228,7 +228,7 @@ class ThrottleServicer(ThrottleReads):
                 command, caller=Caller(command.name, "", call.scope.quotas[0], MEDIUM)
             )
         command = self._fit_rules(command)
-        async with self._draws:
+        async with self._token_requests:
             outcome = await self._writer.execute(command, _NO_KEY, call)
         return pb.SettleResponse(settled=bool(outcome.count), index=outcome.index)
 

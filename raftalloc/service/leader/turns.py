@@ -4,9 +4,9 @@ The line itself is replicated. This only tracks who is listening, so a new leade
 
 The leader proposes `DropClaims` for sleepers that have not listened for 2 s, or 5 s after a failover. Those
 far from the front get 15 s more, and a client waits 5 s for a late reply, so that an overload causes no
-further draws. For each sleeper that ignored a wake-up, the leader also ends the 64 oldest long polls, so a
-frozen host's waiters are found in a few rounds. A dropped holder keeps its tag for 10 s. A draw scans the
-earmarks of waiters that poll, so their number is capped, and a log entry takes at most 32 draws for tokens and
+further token requests. For each sleeper that ignored a wake-up, the leader also ends the 64 oldest long polls, so a
+frozen host's waiters are found in a few rounds. A dropped holder keeps its tag for 10 s. A token request scans the
+earmarks of waiters that poll, so their number is capped, and a log entry takes at most 32 token requests for tokens and
 12 `Acquire` attempts of each priority.
 """
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftalloc.core.state.throttle.sleepers import Group, Place
 
 ABSENT_MS: Final = 2_000
-"""How long a sleeper keeps its place while it neither listens nor draws."""
+"""How long a sleeper keeps its place while it neither listens nor requests tokens."""
 FAILOVER_MS: Final = 5_000
 """The same under a new leader, to which every sleeper must connect."""
 BACK_OF_LINE_MS: Final = 15_000
@@ -44,7 +44,7 @@ CHECK_MS: Final = 250
 """The time between checks for absent sleepers, and for turns that came early for an indirect reason."""
 CHECK_MS_PER_GROUP: Final = 10
 WOKEN_MAX: Final = 64
-"""Sleepers of one group that may be on their way to draw, so that a raised limit starts no stampede."""
+"""Sleepers of one group that may be on their way to request tokens, so that a raised limit starts no stampede."""
 ROLL_CALL: Final = 64
 """Listeners that must show up again for each that ignored a wake-up, since hosts freeze whole."""
 DROPS_MAX: Final = 256
@@ -90,7 +90,7 @@ class Turns:
         self._drop_at_ms = 0
 
     def listen(self, sleeper: Sleeper, notify: Callable[[bool], None], now_ms: int) -> None:
-        """Call `notify` once: with True when the holder should draw, or False to listen again."""
+        """Call `notify` once: with True when the holder should request tokens, or False to listen again."""
         if superseded := self._listeners.pop(sleeper, None):
             superseded.notify(False)
         self._listeners[sleeper] = _Listener(notify, now_ms)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class WaitingRoom:
-    """Wakes each sleeper when a draw would succeed. Use it under the engine's gate."""
+    """Wakes each sleeper when a token request would succeed. Use it under the engine's gate."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class WaitingRoom:
         self._turns.expect(sleeper, self._now_ms() + ABSENT_MS)
 
     async def wait(self, sleeper: Sleeper, principal: str, seconds: float) -> bool:
-        """Return True when a holder should draw, or False within `seconds` if it should wait again."""
+        """Return True when a holder should request tokens, or False within `seconds` if it should wait again."""
         if not self.is_asleep(sleeper, principal):
             return True
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

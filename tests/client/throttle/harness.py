@@ -8,14 +8,14 @@ from raftalloc import CallOutcome, Priority, RateLimit, Unavailable
 from raftalloc.api.v1.throttle_pb2 import ThrottleCaller
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.throttle.bill import of_cost
-from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
+from raftalloc.client.throttle.state import TOKEN_REQUEST_TIMEOUT_S, LimiterState
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead, Tick
 from raftalloc.core.query.throttle import limit_statuses
 from raftalloc.core.state.root import RULES_VERSION, State
-from raftalloc.core.throttle.retries import repeat_draw
+from raftalloc.core.throttle.retries import repeat_token_request
 from raftalloc.server.convert.throttle_requests import downgrade, parse_draw, parse_set_limit
 from raftalloc.server.convert.throttle_responses import draw_response, status_to_proto
 from raftalloc.server.status import rejection_to_error
@@ -117,7 +117,7 @@ class Cluster:
         command = parse_draw(request)
         command = command if self.state.rules.contained_errors else downgrade(command)
         self._fire_timers()
-        if repeated := repeat_draw(self.state, command, "local", self._now_ms()):
+        if repeated := repeat_token_request(self.state, command, "local", self._now_ms()):
             self.turns.expect((NAME, request.holder), self._now_ms() + ABSENT_MS)
             return draw_response(self.state, repeated, self._index)
         if rejection := self.apply(command).rejection:
@@ -165,7 +165,7 @@ class Client:
         self.alive = self.connected = True
         self.reply_delay = 0.002
         self.loses_replies = False
-        self.calls, self.draws = [], []
+        self.calls, self.request_times = [], []
         self._offset = 3600 * len(cluster.clients)
         self._poll_at = math.inf
         self._holder, self._listener = name, None
@@ -265,7 +265,7 @@ class Client:
         if self.alive and self.cluster.now >= self._poll_at:
             self._poll_at = math.inf
             if (request := self.state.poll(self.now)) is not None:
-                self.draws.append(self.cluster.now)
+                self.request_times.append(self.cluster.now)
                 self._send(request)
             self.wake()
 
@@ -273,7 +273,9 @@ class Client:
         reachable = self.connected and self.cluster.has_quorum
         result = self.cluster.draw(request) if reachable else None
         if result is None or self.loses_replies:
-            self.cluster.after(DRAW_TIMEOUT_S, lambda: self._receive(Unavailable("no reply")))
+            self.cluster.after(
+                TOKEN_REQUEST_TIMEOUT_S, lambda: self._receive(Unavailable("no reply"))
+            )
         else:
             self.cluster.after(self.reply_delay, lambda: self._receive(result))
 

@@ -10,7 +10,7 @@ from tests.client.throttle.harness import NAME, Cluster
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-def test_cancelled_draw_task_hangs_no_caller(has_started):
+def test_cancelled_token_request_task_hangs_no_caller(has_started):
     cluster = Cluster(requests="10/s")
 
     class Service:

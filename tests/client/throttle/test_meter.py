@@ -66,13 +66,13 @@ def test_twenty_limiters_spend_the_whole_budget_through_three_outages():
     assert (cluster.admitted(), total(cluster)) == (1000, 100_000)
 
 
-def test_budget_adds_no_draws():
-    draws = []
+def test_budget_adds_no_token_requests():
+    results = []
     for cluster in (Cluster(requests="100000/s"), budgeted(10**9)):
         cluster.client().loop(tokens=100, duration=0.002)
         cluster.run(3)
-        draws.append((cluster.clients[0].draws, cluster.admitted()))
-    assert draws[0] == draws[1]
+        results.append((cluster.clients[0].request_times, cluster.admitted()))
+    assert results[0] == results[1]
 
 
 def test_loop_of_underestimates_overshoots_by_at_most_one_call():

@@ -40,7 +40,12 @@ def test_small_burst_yields_the_rate_in_fair_shares(limiters, tokens, rate, burs
 
 
 @pytest.mark.slow
-def test_burst_of_one_second_takes_at_most_ten_draws_per_second(limiters, tokens):
+def test_burst_of_one_second_takes_at_most_ten_token_requests_per_second(limiters, tokens):
     cluster = check_sharing(limiters, tokens, 100, 100, 0.002, seconds=15)
     for client in cluster.clients:
-        assert min(b - a for a, b in zip(client.draws, client.draws[10:], strict=False)) > 0.999
+        assert (
+            min(
+                b - a for a, b in zip(client.request_times, client.request_times[10:], strict=False)
+            )
+            > 0.999
+        )

@@ -1,4 +1,4 @@
-"""Waiters sleep until their turn, fail early if it cannot come, and share draws with their reports."""
+"""Waiters sleep until their turn, fail early if it cannot come, and share token requests with their reports."""
 
 import pytest
 
@@ -57,11 +57,11 @@ def test_a_sleeper_writes_nothing_even_if_woken_in_vain():
     client.acquire()
     call = client.start()
     cluster.run(1)
-    draws = len(client.draws)
+    request_count = len(client.request_times)
     client.state.on_wake(client.now, is_turn=True)
     client.wake()
     assert entries_during(cluster, 58) == 0
-    assert len(client.draws) == draws + 1
+    assert len(client.request_times) == request_count + 1
     cluster.run(1.1)
     assert passed(call)
 
@@ -90,7 +90,7 @@ def test_a_late_reply_still_gives_a_place_at_the_back_of_the_line():
     cluster.run(1.1)
     assert isinstance(impatient.result, Unavailable)
     cluster.run(20)
-    assert (call.result, slow.state.is_asleep, len(slow.draws)) == (None, True, 1)
+    assert (call.result, slow.state.is_asleep, len(slow.request_times)) == (None, True, 1)
 
 
 def test_sleepers_that_die_with_the_leader_are_dropped():
@@ -210,12 +210,12 @@ def test_try_acquire_behind_a_sleeper_returns_at_once():
     assert client.start(timeout=0).result.code == "RATE_LIMITED"
 
 
-def test_each_call_of_a_working_agent_takes_one_draw():
+def test_each_call_of_a_working_agent_takes_one_token_request():
     cluster = Cluster(requests="600000/min", tokens="600000000/min")
     client = cluster.client()
     client.loop(tokens=1000, duration=3)
     cluster.run(59)
-    assert len(client.draws) == client.admitted() == 20
+    assert len(client.request_times) == client.admitted() == 20
 
 
 @pytest.mark.parametrize(

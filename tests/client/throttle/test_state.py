@@ -63,7 +63,7 @@ def test_settlement_repeated_after_lost_replies_is_charged_once():
     client.loses_replies = True
     client.settle(call, 200)
     cluster.run(5)
-    assert len(client.draws) > 3
+    assert len(client.request_times) > 3
     assert cluster.available() == [800]
 
 
@@ -112,12 +112,12 @@ def test_late_grants_admit_nothing():
     assert isinstance(client.acquire().result, Unavailable)
 
 
-def test_stock_expires_a_second_after_the_draw_was_sent():
+def test_stock_expires_a_second_after_the_token_request_was_sent():
     client = Cluster(requests="1000/s").client()
     client.reply_delay = 0.5
     count_passing(client, 2)
-    assert client.state.admit((1, 0, 0, 0), client.draws[-1] + 0.99)
-    assert not client.state.admit((1, 0, 0, 0), client.draws[-1] + 1)
+    assert client.state.admit((1, 0, 0, 0), client.request_times[-1] + 0.99)
+    assert not client.state.admit((1, 0, 0, 0), client.request_times[-1] + 1)
 
 
 def test_admission_stops_without_a_quorum():
@@ -213,24 +213,27 @@ def test_simultaneous_429s_pause_everyone_and_cut_the_rate_once():
 
 
 @pytest.mark.slow
-def test_at_most_ten_draws_per_second_and_none_when_idle():
+def test_at_most_ten_token_requests_per_second_and_none_when_idle():
     cluster = Cluster(requests="1000000/s")
     client = cluster.client()
     while cluster.now < 2:
         for _ in range(100):
             client.settle(client.acquire(tokens=2000))
         cluster.run(0.01)
-    assert client.admitted(1) >= 9900, "drawing ahead should avoid all waiting"
+    assert client.admitted(1) >= 9900, "requesting ahead should avoid all waiting"
     cluster.set_limit(requests="100/s")
     while cluster.now < 6:
         client.settle(client.acquire())
-    assert min(b - a for a, b in zip(client.draws, client.draws[10:], strict=False)) > 0.999
+    assert (
+        min(b - a for a, b in zip(client.request_times, client.request_times[10:], strict=False))
+        > 0.999
+    )
     cluster.run(2)
     assert client.state.next_poll(client.now) == math.inf
     assert cluster.limit().buckets[0].held == 0
 
 
-def test_occasional_caller_draws_nothing_ahead():
+def test_occasional_caller_requests_nothing_ahead():
     cluster = Cluster(requests="100/day")
     client = cluster.client()
     for used in range(1, 4):
@@ -348,11 +351,11 @@ def test_small_burst_gets_close_to_the_rate(rate, burst, clients, duration):
 
 
 @pytest.mark.slow
-def test_draws_stay_bounded_however_small_the_burst():
+def test_token_requests_stay_bounded_however_small_the_burst():
     cluster = Cluster(requests="100000/s", burst={"requests": 1})
     greedy(cluster, 1)
     cluster.run(6)
-    assert sum(time > 5 for time in cluster.clients[0].draws) <= 102
+    assert sum(time > 5 for time in cluster.clients[0].request_times) <= 102
 
 
 @pytest.mark.parametrize("timeout", [None, 600])

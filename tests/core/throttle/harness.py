@@ -1,4 +1,4 @@
-"""Helpers for rate-limit tests, and minimal clients of the draw protocol."""
+"""Helpers for rate-limit tests, and minimal clients that request tokens."""
 
 from itertools import count
 
@@ -10,7 +10,7 @@ from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.records import DONE, REJECTED
 from raftalloc.core.query.throttle import explain, limit_statuses
 from raftalloc.core.state.root import RULES_VERSION, State
-from raftalloc.core.throttle.draws import throttled_by
+from raftalloc.core.throttle.token_requests import throttled_by
 from tests.core.support.harness import SECOND, Harness
 
 NAME = "llm"
@@ -101,13 +101,13 @@ class Holder:
         self.used_total = throttle.add_costs(self.used_total, used)
         return throttle.DrawRate(self.caller, self.id, self.sequence, self.used_total, **fields)
 
-    def draw(self, **fields):
+    def request_tokens(self, **fields):
         outcome = self.harness.submit(self.command(**fields))
         assert outcome.status == DONE, outcome
         return self.record
 
     def report(self, **feedback):
-        return self.draw(feedback=throttle.Feedback(**feedback))
+        return self.request_tokens(feedback=throttle.Feedback(**feedback))
 
     @property
     def record(self):

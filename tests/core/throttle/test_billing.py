@@ -1,4 +1,4 @@
-"""Draws and permits against budgets."""
+"""Token requests and permits against budgets."""
 
 from dataclasses import replace
 
@@ -123,7 +123,9 @@ def metered():
 
 
 def report(holder, **tokens):
-    holder.draw(billing=MeterReading(True, **{key: cost(tokens=n) for key, n in tokens.items()}))
+    holder.request_tokens(
+        billing=MeterReading(True, **{key: cost(tokens=n) for key, n in tokens.items()})
+    )
     return spent(holder.harness.state, "org")[0]
 
 
@@ -172,9 +174,11 @@ def test_a_lost_holder_is_charged_its_progress_and_not_its_hold():
     held = cost(1, output_tokens=64_000)
     start = cost(1, output_tokens=250)
     for holder in running, fresh:
-        holder.draw(need=cost(1), billing=MeterReading(True, need=held, want=held, start=start))
+        holder.request_tokens(
+            need=cost(1), billing=MeterReading(True, need=held, want=held, start=start)
+        )
     progress = cost(0, output_tokens=900)
-    running.draw(billing=MeterReading(True, keep=held, start=start, accrued=progress))
+    running.request_tokens(billing=MeterReading(True, keep=held, start=start, accrued=progress))
     harness.restart()
     harness.advance(MINUTE)
     assert spent(harness.state, "a") == [900 + 250]
@@ -186,8 +190,10 @@ def test_cautious_estimates_make_calls_wait_but_reject_none():
     harness.submit(set_quota("a", budgets={"tokens": "1000/day"}))
     held = cost(1, output_tokens=5000)
     reading = MeterReading(True, need=held, want=held, least=cost(1, output_tokens=100))
-    assert Holder(harness, WHO).draw(need=cost(1), billing=reading).granted
-    assert Holder(harness, WHO).draw(need=cost(1), billing=reading).reason == "BUDGET_HELD"
+    assert Holder(harness, WHO).request_tokens(need=cost(1), billing=reading).granted
+    assert (
+        Holder(harness, WHO).request_tokens(need=cost(1), billing=reading).reason == "BUDGET_HELD"
+    )
 
 
 def test_a_budget_admits_calls_to_a_provider_without_limits():
@@ -195,7 +201,9 @@ def test_a_budget_admits_calls_to_a_provider_without_limits():
     assert code_of(harness.acquire(who=WHO)) == "UNKNOWN_RATE_LIMIT"
     harness.submit(set_quota("a", budgets={"tokens": "1000/day"}))
     holder = Holder(harness, WHO)
-    assert holder.draw(need=cost(1, tokens=100), want=cost(9, tokens=900), sleep=True).granted
+    assert holder.request_tokens(
+        need=cost(1, tokens=100), want=cost(9, tokens=900), sleep=True
+    ).granted
     assert harness.why(who=WHO) is None
     holder.report(rate_limited=1, retry_after_ms=5000)
     assert not harness.admits(who=WHO, wait=True, sleep=True)

@@ -84,7 +84,7 @@ def peak_excess(seed):
         excess = max(0, excess - Fraction(RATE * elapsed_ms, SECOND))
         position = rng.randrange(len(clients))
         actions = {
-            "draw": 40,
+            "request_tokens": 40,
             "spend": 40,
             "acquire": 8,
             "late": 5,
@@ -93,7 +93,7 @@ def peak_excess(seed):
             "recreate": 1,
         }
         match rng.choices(list(actions), actions.values())[0]:
-            case "draw":
+            case "request_tokens":
                 clients[position].exchange(rng, delayed)
             case "spend":
                 excess += sum(client.spend() for client in rng.sample(clients, 3))
@@ -159,7 +159,7 @@ def random_command(rng, holders):
     fields.update(
         sleep=rng.random() < 0.7, timeout_ms=rng.choice([0, 500]), running=rng.randrange(3)
     )
-    draw = holder.command(
+    token_request = holder.command(
         **fields, wait=True, feedback=feedback, fallback=rng.random() < 0.7, probe=rng.randrange(4)
     )
     acquire = throttle.AcquirePermit(
@@ -171,7 +171,7 @@ def random_command(rng, holders):
         sleep=True,
     )
     weights = {
-        draw: 12,
+        token_request: 12,
         acquire: 4,
         SettlePermit(NAME, permit, measured=True, used=amounts(), feedback=feedback): 2,
         throttle.SetRateLimit(NAME, scope, spec): 2,

@@ -69,7 +69,7 @@ def test_limiters_without_an_agent_id_are_told_apart(harness):
     good, bad = Holder(harness, caller("")), Holder(harness, caller(""))
     good.report(successes=1)
     assert bad.report(**FAILURES).reason == "BREAKER_OPEN"
-    assert good.draw(need=cost(1)).granted
+    assert good.request_tokens(need=cost(1)).granted
 
 
 def test_the_only_caller_opens_the_breaker_until_another_reports_success(harness):
@@ -185,7 +185,7 @@ def test_teams_with_separate_accounts_do_not_stop_each_other(harness, error, own
 
 def test_only_a_covered_caller_can_report(harness):
     former = Holder(harness, RISK)
-    former.draw()
+    former.request_tokens()
     harness.set(rate(100), scope="quota:trading")
     harness.delete()
     feedback = Feedback(**BILLING)

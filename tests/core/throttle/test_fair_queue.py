@@ -19,7 +19,9 @@ class Load(Holder):
     def poll(self):
         self.backlog += self.per_second * self.poll_ms / SECOND
         want = cost(int(self.backlog))
-        record = self.draw(used=cost(self.spent), need=cost(self.size), want=want, wait=True)
+        record = self.request_tokens(
+            used=cost(self.spent), need=cost(self.size), want=want, wait=True
+        )
         self.spent = dict(record.granted).get("requests", 0) // self.size * self.size
         self.backlog -= self.spent
         self.admitted += self.spent

@@ -93,7 +93,7 @@ def test_the_fast_path_reserves_the_same_share():
 
 
 def leases(holder):
-    return holder.draw(fallback=True).fallback_until_ms > 0
+    return holder.request_tokens(fallback=True).fallback_until_ms > 0
 
 
 def test_a_fallback_share_has_one_holder_until_returned_or_expired():
@@ -104,7 +104,7 @@ def test_a_fallback_share_has_one_holder_until_returned_or_expired():
     harness.advance(FALLBACK_MS)
     harness.restart()
     assert not leases(third)
-    first.draw(fallback=False)
+    first.request_tokens(fallback=False)
     assert (leases(third), leases(fourth)) == (True, False)
     harness.advance(HOLD_MS)
     assert leases(fourth)
@@ -158,7 +158,7 @@ def test_a_holder_follows_its_kind_to_another_provider_and_settles_after_the_end
     harness.submit(Drain("gateway", moves=True))
     moved = harness.events(Granted)[-1]
     holder.caller = replace(holder.caller, allocation_id=moved.allocation_id)
-    assert holder.draw(keep=cost(5), need=cost(4)).held == cost(4)
+    assert holder.request_tokens(keep=cost(5), need=cost(4)).held == cost(4)
     harness.submit(Release(moved.allocation_id, moved.token, "a"))
     assert code_of(harness.submit(holder.command(used=cost(1)))) == "ALREADY_ENDED"
     assert harness.free() == [9]
@@ -182,16 +182,16 @@ def test_a_small_grant_refills_while_its_token_is_held():
     harness = ThrottleHarness()
     holder = Holder(harness, grant(harness, api_quota__llm=60_000)[1])
     for _ in range(20):
-        assert holder.draw(need=cost(1)).granted
+        assert holder.request_tokens(need=cost(1)).granted
         harness.advance(200)
-        holder.draw(used=cost(1))
+        holder.request_tokens(used=cost(1))
         harness.advance(800)
 
 
 def test_a_late_success_lifts_a_block_that_is_the_providers_only_state():
     harness = ThrottleHarness()
     _, owner = grant(harness, api_quota__llm=600_000)
-    Holder(harness, owner).draw(need=cost(1))
+    Holder(harness, owner).request_tokens(need=cost(1))
     Holder(harness, owner).report(billing_error="no_credit")
     harness.advance(5 * MINUTE)
     assert not harness.state.throttle.providers[NAME].limits

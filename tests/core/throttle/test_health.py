@@ -25,16 +25,16 @@ def half_open():
     assert harness.why() == Throttled("BREAKER_OPEN", 5 * SECOND)
     harness.advance(5 * SECOND)
     holders = [Holder(harness) for _ in range(8)]
-    grants = [holder.draw(need=cost(1), want=cost(9)).granted for holder in holders]
+    grants = [holder.request_tokens(need=cost(1), want=cost(9)).granted for holder in holders]
     assert grants == [cost(1)] * 2 + [()] * 6
     return harness, holders
 
 
 def test_probes_close_the_breaker_and_a_dead_prober_is_replaced():
     harness, (first, _dead, third, *_) = half_open()
-    assert not first.draw(need=cost(1), probe=throttle.PROBE_RUNNING).granted
-    first.draw(probe=throttle.PROBE_SUCCEEDED)
-    assert not third.draw(need=cost(1), probe=throttle.PROBE_SUCCEEDED).granted
+    assert not first.request_tokens(need=cost(1), probe=throttle.PROBE_RUNNING).granted
+    first.request_tokens(probe=throttle.PROBE_SUCCEEDED)
+    assert not third.request_tokens(need=cost(1), probe=throttle.PROBE_SUCCEEDED).granted
     harness.advance(HOLD_MS)
     assert harness.admits(permit="p")
     harness.submit(SettlePermit(NAME, "p", feedback=Feedback(successes=1)))
@@ -44,8 +44,8 @@ def test_probes_close_the_breaker_and_a_dead_prober_is_replaced():
 
 def test_a_failed_probe_reopens_the_breaker():
     harness, (first, second, *_) = half_open()
-    first.draw(probe=throttle.PROBE_FAILED)
-    second.draw(probe=throttle.PROBE_SUCCEEDED)
+    first.request_tokens(probe=throttle.PROBE_FAILED)
+    second.request_tokens(probe=throttle.PROBE_SUCCEEDED)
     assert harness.why() == Throttled("BREAKER_OPEN", 5 * SECOND)
 
 

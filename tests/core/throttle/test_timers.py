@@ -31,10 +31,10 @@ def test_superseded_timers_do_not_accumulate(monkeypatch):
     monkeypatch.setattr("raftalloc.core.state.throttle.limits.STALE_TIMERS_MIN", 10)
     harness = ThrottleHarness(rate(10))
     idle, busy = Holder(harness), Holder(harness)
-    idle.draw()
+    idle.request_tokens()
     for _ in range(100):
         harness.advance(1)
-        busy.draw()
+        busy.request_tokens()
     assert len(harness.state.throttle.deadlines._heap) < 20
     harness.advance(HOLD_MS)
     assert len(harness.events(HoldExpired)) == 2
@@ -45,7 +45,7 @@ def test_a_provider_without_a_limit_is_kept_only_until_its_pause_ends():
     harness.submit(provider("gateway", api_quota__llm=60_000))
     owner = caller(allocation=harness.submit(allocate(api_quota__llm=60_000)).subject)
     holder = Holder(harness, owner)
-    holder.draw()
+    holder.request_tokens()
     holder.report(retry_after_ms=10 * MINUTE)
     harness.advance(9 * MINUTE)
     assert harness.exhaust(owner) == 1  # The probe.

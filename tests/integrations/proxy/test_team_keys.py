@@ -113,7 +113,7 @@ def test_an_expired_token_settles_its_open_stream(team, manager, provider):
 
 @pytest.fixture
 def outage(monkeypatch):
-    """Return a list. While it is not empty, the proxy's draws and token checks fail."""
+    """Return a list. While it is not empty, the proxy's token requests and token checks fail."""
     is_down = []
 
     def cut(owner, name):

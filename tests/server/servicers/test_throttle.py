@@ -159,7 +159,7 @@ def test_history_what_if_and_policy_evaluation(serve):
 
 def test_metrics_count_use_and_throttling():
     cluster = ThrottleHarness(rate(10))
-    Holder(cluster).draw(need=cost(4))
+    Holder(cluster).request_tokens(need=cost(4))
     cluster.advance(10_000)
     cluster.acquire(3)
     Holder(cluster).report(rate_limited=1)
@@ -172,27 +172,29 @@ def test_metrics_count_use_and_throttling():
     assert [sample.percent for sample in sample_providers(cluster.state)] == [50]
 
 
-def test_a_sleeper_repeats_its_draw_without_an_entry_and_is_dropped_when_absent(serve, monkeypatch):
+def test_a_sleeper_repeats_its_token_request_without_an_entry_and_is_dropped_when_absent(
+    serve, monkeypatch
+):
     monkeypatch.setattr(turns, "ABSENT_MS", 600_000)
 
     async def scenario(transport):
         await call(transport, "Acquire", caller=CALLER, cost={"tokens": 1_000})
-        draw = {**DRAW, "need": {"tokens": 500}, "wait": True, "sleep": True}
-        assert (await call(transport, "Draw", **draw)).asleep
-        assert (await call(transport, "Draw", **{**draw, "sequence": 9})).asleep
+        token_request = {**DRAW, "need": {"tokens": 500}, "wait": True, "sleep": True}
+        assert (await call(transport, "Draw", **token_request)).asleep
+        assert (await call(transport, "Draw", **{**token_request, "sequence": 9})).asleep
         monkeypatch.setattr(turns, "ABSENT_MS", 0)
         await call(transport, "AwaitTurn", name="llm", holder="h")
         async with asyncio.timeout(60):
             while (await call(transport, "GetLimit", name="llm")).status.waiters:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
         assert (await call(transport, "AwaitTurn", name="llm", holder="h", wait_ms=60_000)).ready
-        # This would be stale if draw 9 had been logged.
-        assert (await call(transport, "Draw", **{**draw, "sequence": 2})).asleep
+        # This would be stale if token request 9 had been logged.
+        assert (await call(transport, "Draw", **{**token_request, "sequence": 2})).asleep
 
     serve(scenario)
 
 
-def test_a_draw_that_counts_no_running_calls_cannot_evade_a_concurrency_limit(serve):
+def test_a_token_request_that_counts_no_running_calls_cannot_evade_a_concurrency_limit(serve):
     async def scenario(transport):
         await call(transport, "SetLimit", limit={"name": "llm", "concurrency": 2})
         with pytest.raises(InvalidRequest, match="upgrade the client"):

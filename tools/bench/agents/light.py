@@ -140,7 +140,7 @@ async def work(connection: Connection, name: str, tally: Tally) -> None:
     """Act like `workload.work`."""
     session = await Session(connection, name).open()
     cost = {"requests": 1, "tokens": workload.TOKENS_ESTIMATED}
-    draw = throttle_pb2.DrawRequest(
+    token_request = throttle_pb2.DrawRequest(
         caller={"name": workload.LIMIT, "agent_id": name, "priority": types_pb2.PRIORITY_MEDIUM},
         holder=name, need=cost, want=cost, wait=True, fallback=True,
         sleep=True, timeout_ms=workload.WAIT_SECONDS * 1_000, running=0,
@@ -149,17 +149,19 @@ async def work(connection: Connection, name: str, tally: Tally) -> None:
     while True:
         held = await session.acquire(tally)
         for _ in range(workload.CALLS_PER_GRANT):
-            draw.sequence += 1
-            drawn = await connection.call("Throttle/Draw", draw, throttle_pb2.DrawResponse)
-            assert drawn.granted.requests, drawn
+            token_request.sequence += 1
+            response = await connection.call(
+                "Throttle/Draw", token_request, throttle_pb2.DrawResponse
+            )
+            assert response.granted.requests, response
             tally.calls += 1
             await asyncio.sleep(workload.CALL_SECONDS)
-            if draw.billing.HasField("reported"):
-                draw.billing.confirmed_reported.CopyFrom(draw.billing.reported)
-            for total in (draw.used_total, draw.billing.reported):
+            if token_request.billing.HasField("reported"):
+                token_request.billing.confirmed_reported.CopyFrom(token_request.billing.reported)
+            for total in (token_request.used_total, token_request.billing.reported):
                 total.requests += 1
                 total.tokens += workload.TOKENS_USED
-            draw.feedback.successes = 1
+            token_request.feedback.successes = 1
         release = allocator_pb2.ReleaseRequest(
             allocation_id=held.id,
             fencing_token=held.fencing_token,

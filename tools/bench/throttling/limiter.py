@@ -20,7 +20,7 @@ from tools.bench.support.children import serve_commands
 
 PER_SECOND: Final = 10_000_000
 RAMP_SECONDS: Final = 0.7
-"""The time that an idle limiter needs to draw far enough ahead."""
+"""The time that an idle limiter needs to request tokens far enough ahead."""
 CHUNK: Final = 100
 """Acquires between clock readings."""
 

@@ -36,7 +36,7 @@ STREAMS: Final = 1_000
 PROMPT_KILOBYTES: Final = (1, 32)
 TOKENS: Final = 10
 RAMP_SECONDS: Final = 0.7
-"""The time that an idle limiter needs to draw far enough ahead."""
+"""The time that an idle limiter needs to request tokens far enough ahead."""
 PATH: Final = "/bench/v1/chat/completions"
 OPTIONS: Final = ("--api-key-env=bench=KEY", "--timeout=60s")
 KEY: Final = "sk-" + "bench" * 8

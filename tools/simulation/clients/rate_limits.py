@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.throttle_pb2 import DrawRequest, DrawResponse, ThrottleCaller
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
-from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
+from raftalloc.client.throttle.state import TOKEN_REQUEST_TIMEOUT_S, LimiterState
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.commands import CommandEnvelope, Origin
-from raftalloc.core.throttle.retries import repeat_draw
+from raftalloc.core.throttle.retries import repeat_token_request
 from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.server.convert.throttle_requests import parse_draw, parse_set_limit
 from raftalloc.server.convert.throttle_responses import draw_response
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 NAME = "provider"
 CLIENTS = 2
 IDLE_SECONDS = 2.0
-"""Mean time between batches. Calls come in batches because every draw costs a log entry."""
+"""Mean time between batches. Calls come in batches because every token request costs a log entry."""
 LOSS_CHANCE = 0.05
 DELAY_CHANCE = 0.1
 SILENCE_SECONDS = 3.0
@@ -171,7 +171,7 @@ class RateClient:
         self._outstanding = request
         self._world.count("draw")
         # A stalled client notices its timeout late, and may see an expired grant first.
-        timeout = DRAW_TIMEOUT_S * self._rng.choice((1, 2))
+        timeout = TOKEN_REQUEST_TIMEOUT_S * self._rng.choice((1, 2))
         self._after(timeout, lambda: self._receive(request, Unavailable("no reply")))
         self._transmit(lambda: self._deliver(request))
 
@@ -183,7 +183,7 @@ class RateClient:
             return
         if self.has_faults and self._rng.happens(DELAY_CHANCE):
             self._world.count("draw-delayed")
-            seconds = self._rng.uniform(0.0, 2 * DRAW_TIMEOUT_S)
+            seconds = self._rng.uniform(0.0, 2 * TOKEN_REQUEST_TIMEOUT_S)
         self._world.clock.call_later(seconds, arrive)
 
     def _pick_leader(self) -> ReplicaProcess | None:
@@ -243,12 +243,12 @@ async def _draw(process: ReplicaProcess, request: DrawRequest) -> DrawResponse:
     """Stand in for the `Draw` RPC, since simulated replicas have no servicers."""
     envelope, state = CommandEnvelope(command := parse_draw(request)), process.engine.state
     now_ms = max(state.now_ms, process.cluster_clock.now_ms())
-    if repeated := repeat_draw(state, command, envelope.origin.principal, now_ms):
+    if repeated := repeat_token_request(state, command, envelope.origin.principal, now_ms):
         return draw_response(state, repeated, state.index)
     result = await process.proposer.submit([envelope])
     if rejection := result.outcomes[0].rejection:
         raise rejection_to_error(rejection)
     record = process.engine.state.throttle.provider(request.caller.name).holders.get(request.holder)
     if record is None or record.sequence != request.sequence:
-        raise Unavailable("the draw was superseded")
+        raise Unavailable("the token request was superseded")
     return draw_response(process.engine.state, record, result.index)

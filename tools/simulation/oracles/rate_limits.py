@@ -1,6 +1,6 @@
 """Check that no interval admits more than `burst + rate * W`.
 
-Two clients share a rate limit through the production limiter. They crash, and their draws and replies are
+Two clients share a rate limit through the production limiter. They crash, and their token requests and replies are
 delayed or lost. Both must admit a call within 15 seconds of recovery. The check assumes what the bound does:
 
 - Calls cost no more than their estimates.
@@ -45,12 +45,12 @@ class IdealBuckets:
 class RateOracle:
     """Sees only admitted calls and entry timestamps. `now` is simulated time in seconds.
 
-    Drawn tokens are measured in cluster time. The fallback share is measured on the clients' clock,
+    Granted tokens are measured in cluster time. The fallback share is measured on the clients' clock,
     because it is used while the log stands still.
     """
 
     def __init__(self, fallback_percent: int) -> None:
-        self._drawn = IdealBuckets("rate limit", 100 - fallback_percent)
+        self._granted = IdealBuckets("rate limit", 100 - fallback_percent)
         self._fallback = IdealBuckets("fallback share", fallback_percent)
         self._cluster_ms = self._stepped_ms = 0
         self._recent: deque[tuple[float, int]] = deque()
@@ -66,7 +66,7 @@ class RateOracle:
         if is_fallback:
             self._fallback.charge(tokens, now * 1000)
         elif not self._has_clock_jumped(now):
-            self._drawn.charge(tokens, self._cluster_ms)
+            self._granted.charge(tokens, self._cluster_ms)
 
     def _has_clock_jumped(self, now: float) -> bool:
         """Whether a hold may have expired while still spendable, which the bound excludes."""

@@ -515,9 +515,9 @@ def quota(
 ) -> Step:
     """Replace the given settings of a quota, keeping the others."""
     values = options.collect_settings(rules, limits, parent, weight)
-    node = quotas.parse_quota_node(agent_type, values, path="")
+    definition = quotas.parse_quota_node(agent_type, values, path="")
     names = map(quotas.api_name, values)
-    return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=node, given=names))
+    return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=definition, given=names))
 
 
 @_register_step("rule")

@@ -60,7 +60,7 @@ from raftalloc.core.throttle.circuits import Membership
 from raftalloc.core.throttle.fair_queue import SLEEP_MS_MIN, FairQueue, Turn, refund_tag
 
 
-def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decision:
+def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int) -> Decision:
     """Settle and renew a hold, then extend it. The holder's record carries the result."""
     name = provider_name(state, command.caller, command.holder)
     provider = state.throttle.provider(name)
@@ -78,7 +78,7 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
 
     # Settle and renew, even if the token request is then rejected.
     if name in state.throttle.providers:  # Otherwise `provider` is a blank that is not stored.
-        yield from reports.report_draw(state, provider, route, command, principal)
+        yield from reports.report_token_request(state, provider, route, command, principal)
     renewed = _renew(state, provider, command, principal, now_ms)
     yield from billing.read_meter(state, route, command, renewed)
     if isinstance(route, Rejection):

@@ -25,13 +25,13 @@ def test_refill():
     assert harness.exhaust() == 50
 
 
-def test_frequent_draws_lose_no_fraction_of_a_token():
+def test_frequent_token_requests_lose_no_fraction_of_a_token():
     harness = ThrottleHarness(rate(7, MINUTE))
     harness.exhaust()
     holder = Holder(harness)
     for _ in range(200):
         harness.advance(300)
-        holder.draw()
+        holder.request_tokens()
     assert harness.free() == [7]
 
 
@@ -69,10 +69,10 @@ def test_agent_subtree_and_provider_limits_nest():
 def test_settling_charges_the_actual_use_once(used, free, wait_ms):
     harness = ThrottleHarness(TOKENS)
     holder = Holder(harness)
-    holder.draw(need=cost(tokens=1_000))
+    holder.request_tokens(need=cost(tokens=1_000))
     for _ in range(12):
         harness.advance(5 * SECOND)
-        holder.draw(keep=cost(tokens=1_000))
+        holder.request_tokens(keep=cost(tokens=1_000))
     assert harness.free() == [0]
     settle = holder.command(used=cost(tokens=used))
     for command in (settle, settle, holder.command()):
@@ -84,30 +84,30 @@ def test_settling_charges_the_actual_use_once(used, free, wait_ms):
 def test_a_dead_clients_hold_is_charged_and_never_refunded():
     harness = ThrottleHarness(rate(10, burst=100))
     holder = Holder(harness)
-    holder.draw(need=cost(40))
+    holder.request_tokens(need=cost(40))
     harness.restart()
     harness.advance(HOLD_MS)
-    record = holder.draw(used=cost(5), keep=cost(35))
+    record = holder.request_tokens(used=cost(5), keep=cost(35))
     assert (record.fresh, record.held, harness.free()) == (True, (), [60])
     harness.advance(4 * SECOND)
     assert harness.free() == [100]
 
 
-def test_retries_and_stale_draws_change_nothing():
+def test_retries_and_stale_token_requests_change_nothing():
     harness = ThrottleHarness(rate(100))
     holder = Holder(harness)
     first = holder.command(need=cost(10), feedback=Feedback(failures=1))
     harness.submit(first)
     harness.submit(first)
-    assert holder.draw(keep=cost(99)).held == cost(10)
+    assert holder.request_tokens(keep=cost(99)).held == cost(10)
     assert code_of(harness.submit(first)) == "STALE_DRAW"
     assert (harness.free(), len(harness.events(CallsReported))) == ([90], 1)
 
 
-def test_a_rejected_draw_still_settles():
+def test_a_rejected_token_request_still_settles():
     harness = ThrottleHarness(rate(100))
     holder = Holder(harness)
-    holder.draw(need=cost(10))
+    holder.request_tokens(need=cost(10))
     command = holder.command(used=cost(4), need=cost(101))
     assert [code_of(harness.submit(command)) for _ in range(2)] == ["COST_EXCEEDS_BURST"] * 2
     assert harness.free() == [96]
@@ -116,7 +116,7 @@ def test_a_rejected_draw_still_settles():
 def test_holds_belong_to_their_principal():
     harness = ThrottleHarness(TOKENS)
     holder = Holder(harness)
-    holder.draw(need=cost(tokens=100))
+    holder.request_tokens(need=cost(tokens=100))
     harness.acquire(tokens=100, permit="p", hold_ms=MINUTE)
     for command in (holder.command(), SettlePermit(NAME, "p", measured=True)):
         assert code_of(harness.submit(command, origin=Origin("other"))) == "WRONG_OWNER"
@@ -141,9 +141,9 @@ def test_a_permit_is_granted_and_settled_once(hold_ms, used, free):
 def test_reconfiguring_mints_nothing(detour, held):
     harness = ThrottleHarness(rate(10, DAY))
     holder = Holder(harness)
-    holder.draw(need=cost(10))
+    holder.request_tokens(need=cost(10))
     if not held:
-        holder.draw(used=cost(10))
+        holder.request_tokens(used=cost(10))
     assert (harness.set(detour) if detour else harness.delete()).status == DONE
     if detour and detour.dimension == "requests":
         assert harness.exhaust() == 0
@@ -157,7 +157,7 @@ def test_a_deleted_limit_fails_its_waiters_and_leaves_no_state():
     harness = ThrottleHarness(rate(1))
     harness.exhaust()
     holder = Holder(harness)
-    holder.draw(need=cost(1), wait=True)
+    holder.request_tokens(need=cost(1), wait=True)
     harness.delete()
     assert code_of(harness.submit(holder.command(need=cost(1)))) == "UNKNOWN_RATE_LIMIT"
     harness.advance(MINUTE)
@@ -170,7 +170,7 @@ def test_limits_and_holders_are_bounded(monkeypatch):
     monkeypatch.setattr("raftalloc.core.throttle.limits.LIMITS_MAX", 1)
     harness = ThrottleHarness(rate(2))
     assert sum(harness.admits() for _ in range(10)) == 2
-    Holder(harness).draw()
+    Holder(harness).request_tokens()
     assert code_of(harness.acquire()) == "THROTTLE_FULL"
     assert code_of(harness.set(rate(1), scope="agent:a")) == "THROTTLE_FULL"
     assert harness.set(rate(3)).status == DONE
