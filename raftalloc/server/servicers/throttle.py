@@ -182,7 +182,7 @@ class ThrottleServicer(ThrottleReads):
         return responses.draw_response(state, record, outcome.index)
 
     def _last_report(self, command: DrawRate, call: Call) -> DrawRate:
-        """Reduce an expired token's token request to its usage. Raises `Unauthenticated` if it wants or keeps more."""
+        """Keep only the usage of a caller whose credential expired. Raises `Unauthenticated` if it wants more."""
         meter = self._engine.state.meters.find(command.caller.name, command.holder)
         is_active = command.need or command.want or command.keep or command.billing.keep
         if is_active or meter is None or meter.principal != call.principal:

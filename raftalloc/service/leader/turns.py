@@ -6,7 +6,7 @@ The leader proposes `DropClaims` for sleepers that have not listened for 2 s, or
 far from the front get 15 s more, and a client waits 5 s for a late reply, so that an overload causes no
 further token requests. For each sleeper that ignored a wake-up, the leader also ends the 64 oldest long polls, so a
 frozen host's waiters are found in a few rounds. A dropped holder keeps its tag for 10 s. A token request scans the
-earmarks of waiters that poll, so their number is capped, and a log entry takes at most 32 token requests for tokens and
+earmarks of waiters that poll, so their number is capped, and a log entry takes at most 32 token requests and
 12 `Acquire` attempts of each priority.
 """
 
