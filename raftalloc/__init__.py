@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from raftalloc.manager.timeline import TimelineEvent
     from raftalloc.security.files import TlsFiles
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _EXPORT_MODULES = {
     "Affinity": "raftalloc.client.model.placement",
