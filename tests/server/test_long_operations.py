@@ -20,7 +20,10 @@ def test_every_replica_pauses_a_large_gang_and_shows_all_or_none(tmp_path, run, 
             status = await call_rpc(member.transport, "Admin/Status", admin_pb2.StatusRequest())
             counts.add(status.allocations_live)
         assert counts <= {0, 1500}
-        assert member.replica.gate.paused_seconds > 0
+
+    async def wait_for_pause(member):
+        while not member.replica.gate.is_paused:  # noqa: ASYNC110 - a pause lasts one loop iteration
+            await asyncio.sleep(0)
 
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -32,6 +35,7 @@ def test_every_replica_pauses_a_large_gang_and_shows_all_or_none(tmp_path, run, 
             response, *_ = await asyncio.gather(
                 call_rpc(leader.transport, "Allocator/Allocate", gang),
                 *map(observe, cluster.members),
+                *map(wait_for_pause, cluster.members),
             )
             last = response.granted.allocations[-1].id
             for event_filter, count in [

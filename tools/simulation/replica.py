@@ -190,7 +190,7 @@ class ReplicaProcess:
         host.network.clocks[replica_id] = host.clock
         host.disk.timers = host.clock
         self.cluster_clock = ClusterClock(host.clock, replica_id)
-        gate = GuardedGate(host.clock, WORK_BUDGET, WORK_SECONDS)
+        gate = GuardedGate(WORK_BUDGET, WORK_SECONDS)
         self.engine = gate.engine = Engine(
             store=host.store,
             clock=host.clock,

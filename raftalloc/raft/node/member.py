@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TRANSFER_SECONDS: Final = 5.0
+START_POLL_SECONDS: Final = 0.001
+"""Interval at which a sole member checks for its own election, which waits for the disk."""
 CATCH_UP_PAUSE_SECONDS: Final = 0.002
 """Pause between apply batches on a lagging follower. Serving an RPC takes several event loop
 iterations, each of which would otherwise wait for a batch.
@@ -166,7 +168,7 @@ class RaftNode:
             while not self.is_leader:
                 self._raise_if_failed()
                 self.driver.schedule_tick()
-                await self.clock.sleep(0)
+                await self.clock.sleep(START_POLL_SECONDS)
 
     async def propose(self, entry: bytes) -> object:
         """Replicate an entry and return the local result of `apply`.

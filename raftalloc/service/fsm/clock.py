@@ -9,8 +9,9 @@ log entry that extends the leases. It never goes backward: if it is ahead, it ru
 A new leader extends leases and sessions by the time spent without a leader. A cold start adds
 `GRACE_MS`, because neither the exact start of the outage nor the wall clock error is known.
 
-The leader shares its clock only after its `TakeLead` commits, so that a successor would still see
-the whole gap. After a full restart, the first leader waits for a majority's wall clocks.
+The leader shares its clock only after its `TakeLead` commits, and not while it stalls, so that a
+successor would still see the whole gap. After a full restart, the first leader waits for a majority's
+wall clocks.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.operations import PLAUSIBLE_STEP_MS
+from raftalloc.service.fsm.outage_meter import OutageMeter
 from raftalloc.service.fsm.wall_clocks import WallClocks
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ class ClusterClock:
 
     def __init__(self, clock: Clock, replica_id: str = "") -> None:
         self.wall_clocks = WallClocks(clock, replica_id)
+        self.outages = OutageMeter(clock)
         self._clock = clock
         self._base_ms = self._slew_ms = 0.0
         self._step_ms = 0
@@ -140,12 +143,12 @@ class ClusterClock:
         return max(self._estimate_ms(), self._floor_ms)
 
     def published_ms(self, term: int) -> int:
-        """Return the time to publish in leader heartbeats, or 0 before `confirm_leadership`.
+        """Return the time to publish in leader heartbeats, or 0 while an outage is uncompensated.
 
         If the leader published its clock and then failed before `TakeLead` committed, its successor
         would not see the outage. Leases and idempotency records would expire early.
         """
-        return self.now_ms() if term == self._confirmed_term else 0
+        return self.now_ms() if term == self._confirmed_term and self.outages.is_serving else 0
 
     def _starting_ms(self, last_ms: int) -> int:
         if agreed := self.wall_clocks.agreement():

@@ -132,7 +132,7 @@ class Engine:
         events are kept forever.
         """
         assert snapshot_entries > 0
-        self.gate = gate or Gate(clock)
+        self.gate = gate or Gate()
         self._state = State.genesis()
         self._index_before_entry: int | None = None
         self._clock = clock

@@ -25,8 +25,6 @@ from raftalloc.core.work import PAUSED, Runner
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
 
-    from raftalloc.ports import Clock
-
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
@@ -39,28 +37,25 @@ _WAKE_MAX: Final = 32
 class Gate:
     """Runs the steps of one replica's state machine, RPC handlers and timers, one at a time."""
 
-    def __init__(self, clock: Clock, budget: int = WORK_BUDGET, pause_seconds: float = 0) -> None:
+    def __init__(self, budget: int = WORK_BUDGET, pause_seconds: float = 0) -> None:
         """Create an open gate. The simulator sets `pause_seconds`, so that work takes time."""
-        self.paused_seconds = 0.0
-        """Total time for which finished steps kept the gate closed."""
-        self._clock = clock
         self._budget = budget
         self._pause_seconds = pause_seconds
         self._runner = Runner(budget)
-        self._paused_at: float | None = None
+        self._is_closed = False
         self._is_refill_scheduled = False
         self._waiting: deque[asyncio.Event] = deque()
 
     @property
     def is_paused(self) -> bool:
         """Whether a step is unfinished and the calling code is not part of it."""
-        return self._paused_at is not None and not self._runner.is_running
+        return self._is_closed and not self._runner.is_running
 
     def call(
         self, function: Callable[[*Arguments], Result], *arguments: *Arguments
     ) -> Result | asyncio.Future[Result]:
         """Call a function as one step. Return its result, or a future if it has to wait or pause."""
-        if self._paused_at is not None or self._waiting:
+        if self._is_closed or self._waiting:
             return self.spawn(_as_coroutine, partial(function, *arguments))
         result: Result = self._advance(partial(function, *arguments))
         if result is not PAUSED:
@@ -109,7 +104,7 @@ class Gate:
         """Stand between a task and its coroutine, relaying futures and exceptions."""
         error: BaseException | None = None
         while True:
-            if self._paused_at is not None or self._waiting:
+            if self._is_closed or self._waiting:
                 error = (yield from self._wait_for_turn().__await__()) or error
             outcome = self._advance(partial(_step, coroutine, error))
             if outcome is PAUSED:
@@ -130,7 +125,7 @@ class Gate:
         turn = asyncio.Event()
         cancelled = None
         self._waiting.append(turn)
-        while self._paused_at is not None or self._waiting[0] is not turn:
+        while self._is_closed or self._waiting[0] is not turn:
             turn.clear()
             cancelled = await _catch_cancellation(turn.wait()) or cancelled
         self._waiting.popleft()
@@ -166,13 +161,11 @@ class Gate:
         finally:
             if result is not PAUSED:
                 self._end_step()
-            elif self._paused_at is None:
-                self._paused_at = self._clock.monotonic()
+            else:
+                self._is_closed = True
 
     def _end_step(self) -> None:
-        if self._paused_at is not None:
-            self.paused_seconds += self._clock.monotonic() - self._paused_at
-            self._paused_at = None
+        self._is_closed = False
         if self._waiting:
             for turn in islice(self._waiting, _WAKE_MAX):
                 turn.set()

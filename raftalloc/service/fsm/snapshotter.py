@@ -114,7 +114,7 @@ class Snapshotter:
         self._clock = clock
         self._on_error = on_error
         self._pace = pace
-        self._gate = gate or Gate(clock)
+        self._gate = gate or Gate()
         self._jobs: deque[_SerializationJob] = deque()
         self._task: asyncio.Task[None] | None = None
 

@@ -58,7 +58,7 @@ REPORTS_MAX: Final = 500
 
 
 class HeartbeatTracker:
-    """The last heartbeat time of each node, in monotonic seconds."""
+    """The last heartbeat time of each node, in the seconds of `OutageMeter.serving_time`."""
 
     def __init__(self) -> None:
         self._last_seen: dict[str, float] = {}

@@ -9,7 +9,8 @@ proposed at once, in a small express entry that is replicated alongside the larg
 large one waits for it (`bulk_turns`).
 
 A leader's first entry holds only `TakeLead` and, for a new cluster, the initial settings. It
-extends leases by the time spent without a leader, so it must precede every other decision.
+extends leases by the time spent without a leader, so it must precede every other decision. After a
+stall, the next entry begins with `TakeLead` too (`lease_grace`).
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.service.fsm.engine import AppliedEntry
+from raftalloc.service.fsm.outage_meter import MARK_INTERVAL_SECONDS
 from raftalloc.service.leader.backlog import (
     ESSENTIAL,
     RANK_NAMES,
@@ -55,7 +57,7 @@ from raftalloc.service.leader.backlog import (
     rank_commands,
     should_shed,
 )
-from raftalloc.service.leader.lease_grace import LeaseGrace
+from raftalloc.service.leader.lease_grace import due_extension_ms
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -170,7 +172,9 @@ class Proposer:
         self._critical_until_ms = 0
         self._members_max = BATCH_MEMBERS_MAX
         self._established_term = 0
-        self._lease_grace = LeaseGrace(engine)
+        self._outages = clock.outages
+        self._is_idle = True
+        self._took_lead = asyncio.Event()
         self._wake = asyncio.Event()
         self._close_error: RaftallocError | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -327,9 +331,9 @@ class Proposer:
 
     def _start(self) -> None:
         if not self._tasks:
+            loops = (self._run, self._mark_while_idle, *[self._run_express] * EXPRESS_ENTRIES_MAX)
             self._tasks = [
-                self._engine.gate.spawn(self._supervise, loop, name="submit")
-                for loop in (self._run, *[self._run_express] * EXPRESS_ENTRIES_MAX)
+                self._engine.gate.spawn(self._supervise, loop, name="submit") for loop in loops
             ]
 
     def _close(self, error: RaftallocError) -> None:
@@ -359,8 +363,10 @@ class Proposer:
     async def _run(self) -> None:
         """Propose queued commands, one entry at a time."""
         while True:
+            self._is_idle = True
             await self._wake.wait()
             self._wake.clear()
+            self._is_idle = False
             while self._queue or (self._consensus.is_leader and not self.is_active_leader):
                 if not self.is_active_leader and not await self._propose_take_lead():
                     self._fail_queued(self._not_leader_error())
@@ -369,11 +375,20 @@ class Proposer:
                 await self._engine.wait_for_capacity()
                 if self._pacer is not None:
                     await self._pacer.wait(self._engine.state)
-                await self._extend_leases_after_pause()
                 if self.is_active_leader and (step_ms := self._clock.correct()):
                     await self._step_time(step_ms)
                 if self.is_active_leader:
                     await self._propose_batch()
+
+    async def _mark_while_idle(self) -> None:
+        """Tell idleness from a stall. This task waits for the CPU and the gate as a renewal would."""
+        while True:
+            await self._took_lead.wait()
+            self._took_lead.clear()
+            while self.is_active_leader:
+                if self._is_idle:
+                    self._outages.mark()
+                await self.bulk_turns.clock.sleep(MARK_INTERVAL_SECONDS)
 
     async def _wait_for_batches(self) -> None:
         """Let the batches that have already arrived join an entry that is not full.
@@ -400,33 +415,37 @@ class Proposer:
         while True:
             await self._wake_express.wait()
             self._wake_express.clear()
-            if (
-                self._is_busy_with_bulk
-                and self.is_active_leader
-                and self._engine.has_capacity
-                # The entry's timestamp would expire the leases that are about to be extended.
-                and not self._lease_grace.is_due
-                and (chosen := self._queue.take_urgent(self._batch_commands))
+            if not (
+                self._is_busy_with_bulk and self.is_active_leader and self._engine.has_capacity
             ):
-                await self._commit(*self._fit_entry(chosen))
+                continue
+            at_ms = self._stamp()
+            # Only `_run` extends leases, so that no stall is compensated twice.
+            if due_extension_ms(self._outages, self._engine.state, at_ms):
+                continue
+            if chosen := self._queue.take_urgent(self._batch_commands):
+                await self._commit(*self._fit_entry(chosen, at_ms))
 
     async def _propose_take_lead(self) -> bool:
         """Propose `TakeLead` and return whether it committed. If not, the next leader retries."""
         if not (self._consensus.is_leader and self._clock.can_lead):
             return False
         term = self._consensus.term
-        self._lease_grace.reset()
+        self._outages.start()
         gap_ms = self._clock.begin_leadership(self._engine.state.now_ms)
         is_first_term = not self._established_term
         restart = self._embedded and is_first_term and self._engine.rules_version >= RULES_4
         command = CommandEnvelope(TakeLead(self._replica_id, gap_ms, restart=restart))
         try:
-            applied = await self._propose(self._encode((command, *self._initial_commands())))
+            commands = (command, *self._initial_commands())
+            applied = await self._propose(self._encode(commands, self._stamp()))
         except (Unavailable, OutcomeUnknown) as error:
             logger.warning("could not establish leadership", term=term, reason=str(error))
             return False
         self._established_term = term
         self._clock.confirm_leadership(term)
+        self._outages.mark()
+        self._took_lead.set()
         for rejection in filter(None, (each.rejection for each in applied.outcomes)):
             logger.warning(
                 "a part of the configuration file was rejected; repeat it with `raftalloc apply --all`",
@@ -442,25 +461,21 @@ class Proposer:
             )
         return True
 
-    async def _extend_leases_after_pause(self) -> None:
-        """Repeat `TakeLead` if a long operation has kept renewals waiting, as an outage would."""
-        gap_ms = self._lease_grace.take_gap_ms(self._clock.now_ms())
-        if gap_ms:
-            command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
-            try:
-                await self._propose(self._encode((command,)))
-            except (Unavailable, OutcomeUnknown) as error:
-                logger.warning("could not extend leases", gap_ms=gap_ms, reason=str(error))
-
     async def _step_time(self, step_ms: int) -> None:
         """Move cluster time forward. Older rules treat the step as an outage."""
-        command = TakeLead(self._replica_id, step_ms, step=self._engine.rules_version >= RULES_3)
         try:
             with self._clock.stepping(step_ms):
-                await self._propose(self._encode((CommandEnvelope(command),)))
+                at_ms = self._stamp()
+                self._outages.mark()
+                # A resumed machine can see a stall and a step at once, and this entry spans both.
+                gap_ms = step_ms + self._outages.uncompensated_ms
+                is_step = self._engine.rules_version >= RULES_3
+                command = CommandEnvelope(TakeLead(self._replica_id, gap_ms, step=is_step))
+                await self._propose(self._encode((command,), at_ms))
         except (Unavailable, OutcomeUnknown) as error:
             logger.warning("could not step cluster time", step_ms=step_ms, reason=str(error))
         else:
+            self._outages.clear()
             logger.warning("stepped cluster time forward to the wall clock", step_ms=step_ms)
 
     def _initial_commands(self) -> list[CommandEnvelope]:
@@ -484,23 +499,36 @@ class Proposer:
         return CommandEnvelope(command, _CONFIG_ORIGIN)
 
     async def _propose_batch(self) -> None:
-        proposals, data = self._build_batch()
-        if not proposals:
+        chosen = self._take_batch()
+        if not chosen:
             return
+        at_ms = self._stamp()
+        self._outages.mark()  # After the timestamp, so that the extension covers a stall just before it.
+        gap_ms = due_extension_ms(self._outages, self._engine.state, at_ms)
+        # An entry of its own could stall too, and the renewals would never get their turn.
+        extension = (CommandEnvelope(TakeLead(self._replica_id, gap_ms)),) if gap_ms else ()
+        proposals, data = self._fit_entry(chosen, at_ms, extension)
         count = sum(len(proposal.commands) for proposal in proposals)
         self._is_busy_with_bulk = count > URGENT_COMMANDS_MAX
         try:
-            applied = await self._commit(proposals, data)
+            applied = await self._commit(proposals, data, first_row=len(extension))
         finally:
             self._is_busy_with_bulk = False
-        if applied is not None:
-            used_fast_path = (
-                isinstance(applied.outcomes, Outcomes)
-                and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX
-            )
-            self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
+        if applied is None:
+            return
+        if gap_ms:
+            self._outages.clear()
+            logger.warning("extended leases after a stall of the leader", gap_ms=gap_ms)
+        self._outages.mark()
+        used_fast_path = (
+            isinstance(applied.outcomes, Outcomes)
+            and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX
+        )
+        self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
 
-    async def _commit(self, proposals: list[_Proposal], data: bytes) -> AppliedEntry | None:
+    async def _commit(
+        self, proposals: list[_Proposal], data: bytes, first_row: int = 0
+    ) -> AppliedEntry | None:
         """Propose an entry and answer its calls. Return None if it failed."""
         try:
             applied = await self._propose(data)
@@ -514,7 +542,7 @@ class Proposer:
             if isinstance(error, ReplicaFailed):
                 raise
             return None
-        _resolve_proposals(proposals, applied)
+        _resolve_proposals(proposals, applied, first_row)
         return applied
 
     async def _propose(self, data: bytes) -> AppliedEntry:
@@ -530,30 +558,31 @@ class Proposer:
             return min(self._batch_commands, CRITICAL_BATCH_COMMANDS)
         return self._batch_commands
 
-    def _build_batch(self) -> tuple[list[_Proposal], bytes]:
-        """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
+    def _take_batch(self) -> list[_Proposal]:
+        """Dequeue as many proposals as fit one entry, dropping cancelled calls."""
         chosen = self._queue.take(self._entry_commands, self._members_max)
         count = sum(len(proposal.commands) for proposal in chosen)
-        chosen += self._queue.take_urgent(self._batch_commands - count)
-        return self._fit_entry(chosen)
+        return chosen + self._queue.take_urgent(self._batch_commands - count)
 
-    def _fit_entry(self, chosen: list[_Proposal]) -> tuple[list[_Proposal], bytes]:
-        """Encode proposals, returning the last ones to the queue if the entry is too large."""
+    def _fit_entry(
+        self, chosen: list[_Proposal], at_ms: int, prefix: Sequence[CommandEnvelope] = ()
+    ) -> tuple[list[_Proposal], bytes]:
+        """Encode proposals after `prefix`, returning the last ones to the queue if the entry is too large."""
         while True:
             # Priority selects an entry's commands, but they are decided in arrival order.
             proposals = _sort_by_sequence(sorted(chosen, key=lambda proposal: proposal.arrival))
-            data = self._encode_proposals(proposals)
+            parts = [proposal.commands for proposal in proposals]
+            data = self._encode(concat_commands([prefix, *parts] if prefix else parts), at_ms)
             if len(data) <= self._batch_bytes or len(chosen) <= 1:
                 return proposals, data
             half = len(chosen) // 2
             self._queue.put_back(chosen[half:])
             del chosen[half:]
 
-    def _encode_proposals(self, proposals: list[_Proposal]) -> bytes:
-        return self._encode(concat_commands([proposal.commands for proposal in proposals]))
+    def _stamp(self) -> int:
+        return self._clock.stamp(self._engine.state.now_ms)
 
-    def _encode(self, commands: Sequence[CommandEnvelope]) -> bytes:
-        at_ms = self._clock.stamp(self._engine.state.now_ms)
+    def _encode(self, commands: Sequence[CommandEnvelope], at_ms: int) -> bytes:
         return entries.encode_entry(
             Entry(at_ms=at_ms, proposer=self._replica_id, envelopes=commands)
         )
@@ -590,8 +619,8 @@ def _slice_outcomes(outcomes: Sequence[Outcome], first: int, end: int) -> Sequen
     return outcomes.subrange(first, end) if isinstance(outcomes, Outcomes) else outcomes[first:end]
 
 
-def _resolve_proposals(proposals: list[_Proposal], applied: AppliedEntry) -> None:
-    row = 0
+def _resolve_proposals(proposals: list[_Proposal], applied: AppliedEntry, first_row: int) -> None:
+    row = first_row
     for proposal in proposals:
         end = row + len(proposal.commands)
         if not proposal.future.done():

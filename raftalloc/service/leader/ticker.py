@@ -63,6 +63,7 @@ class Ticker:
         self._proposer = proposer
         self._clock = clock
         self._cluster_clock = cluster_clock
+        self._outages = cluster_clock.outages
         self._replica_id = replica_id
         self._timeout = heartbeat_timeout_ms / 1000
         self._needs_tick = needs_tick
@@ -71,8 +72,6 @@ class Ticker:
         self._tracked_term = 0
         self._fleet_scanned_at = 0.0
         self._series_scanned_at = 0.0
-        self._paused_seconds_at_scan = 0.0
-        self._was_scan_skipped = False
         self._is_time_ahead = False
         self._unsubscribe: Callable[[], None] = _noop
         self._task: asyncio.Task[None] | None = None
@@ -104,12 +103,12 @@ class Ticker:
             if leader_id and leader_id != self._replica_id:
                 raise NotLeader(leader_id)
             raise NoLeader("the cluster currently has no leader")
-        now = self._clock.monotonic()
+        received_at = self._outages.serving_time()
         for node_id in node_ids:
-            self._heartbeats.record(node_id, now)
+            self._heartbeats.record(node_id, received_at)
         state = self._engine.state
         if measured:
-            self._record_load(state, measured, busy_devices or {}, now)
+            self._record_load(state, measured, busy_devices or {}, self._clock.monotonic())
         return [
             node_id
             for node_id in node_ids
@@ -153,13 +152,13 @@ class Ticker:
             return False
         if self._tracked_term != self._consensus.term:
             self._tracked_term = self._consensus.term
-            self._heartbeats.reset(self._engine.state, self._clock.monotonic())
+            self._heartbeats.reset(self._engine.state, self._outages.serving_time())
             self._reports.clear()
         return True
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         if self._tracked_term:
-            self._heartbeats.apply_events(applied.events, self._clock.monotonic())
+            self._heartbeats.apply_events(applied.events, self._outages.serving_time())
         if self._proposer.is_active_leader:
             self.wake()
 
@@ -239,8 +238,12 @@ class Ticker:
         state = self._engine.state
         due_ms = machine.next_due_ms(state)
         now_ms = self._cluster_clock.now_ms()
-        # The proposer takes a step that is due before any entry.
-        if self._cluster_clock.correct() or self._needs_tick(now_ms):
+        # The proposer takes a step, or extends leases, before any command.
+        if (
+            self._cluster_clock.correct()
+            or self._outages.has_long_stall
+            or self._needs_tick(now_ms)
+        ):
             return [Tick()]
         if not due_ms:
             return []
@@ -262,20 +265,10 @@ class Ticker:
         if now - self._fleet_scanned_at < self._timeout / FLEET_SCANS_PER_TIMEOUT:
             return []
         self._fleet_scanned_at = now
-        # After a long step, let the heartbeats that waited behind it arrive first.
-        paused = self._engine.gate.paused_seconds - self._paused_seconds_at_scan
-        self._paused_seconds_at_scan += paused
-        is_long = paused > self._timeout / FLEET_SCANS_PER_TIMEOUT
-        self._was_scan_skipped = is_long and not self._was_scan_skipped
-        if self._was_scan_skipped:
-            return []
-        marks: list[MarkLost | MarkReturned] = []
-        marks += [
-            MarkLost(node_id) for node_id in self._heartbeats.timed_out_nodes(now, self._timeout)
-        ]
-        marks += [
-            MarkReturned(node_id) for node_id in self._heartbeats.returned_nodes(now, self._timeout)
-        ]
+        serving_time = self._outages.serving_time()
+        lost = self._heartbeats.timed_out_nodes(serving_time, self._timeout)
+        returned = self._heartbeats.returned_nodes(serving_time, self._timeout)
+        marks: list[MarkLost | MarkReturned] = [*map(MarkLost, lost), *map(MarkReturned, returned)]
         return marks[:MARKS_MAX]
 
 

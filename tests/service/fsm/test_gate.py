@@ -9,12 +9,12 @@ import pytest
 from raftalloc.core import work
 from raftalloc.memory import gc_paused
 from raftalloc.service.fsm.gate import Gate
-from tests.service.support.fakes import FakeClock, Replica, cpu_request, entry_of, node
+from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 
 
 @pytest.fixture
 def gate():
-    return Gate(FakeClock(), budget=100)
+    return Gate(budget=100)
 
 
 async def write(trace, name, count):

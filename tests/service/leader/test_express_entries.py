@@ -96,9 +96,8 @@ def test_an_express_entry_does_not_expire_leases_after_a_pause(run):
         replica.consensus.gate.clear()
         first = await submit_many(replica, Tick(), LARGE)
         await replica.clock.advance(2, step=2)
-        replica.engine.gate.paused_seconds += 2
         await finish(replica, [first, await enqueue(replica, URGENT)])
-        assert replica.commands[-2:] == [["TakeLead"], ["Allocate"]]
+        assert replica.commands[-1] == ["TakeLead", "Allocate"]
         assert replica.engine.state.allocations.row(leased.outcomes[0].subject) >= 0
 
     run(scenario())

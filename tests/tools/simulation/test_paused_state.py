@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.service.support.fakes import FakeClock, Replica, cpu_request, entry_of, node
+from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 from tools.simulation.oracles.paused_state import GuardedGate
 from tools.simulation.oracles.violation import Violation
 
@@ -12,7 +12,7 @@ def test_earlier_reference_fails_outside_the_gate_but_works_in_a_spawned_task(ru
         return allocations.table.count()
 
     async def scenario():
-        gate = GuardedGate(FakeClock(), budget=100)
+        gate = GuardedGate(budget=100)
         replica = Replica(gate=gate)
         gate.engine = engine = replica.engine
         await replica.open()

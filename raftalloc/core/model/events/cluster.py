@@ -9,12 +9,12 @@ from dataclasses import dataclass
 class LeaderTook:
     """A new leader took over and extended all leases by the outage.
 
-    The same leader repeats this after a long operation has kept renewals waiting, and when it steps
+    The same leader repeats this after a stall, in which it could not serve renewals, and when it steps
     cluster time forward.
 
     Attributes:
         replica_id: The new leader, or `system:restore` in the first entry of a restored cluster.
-        gap_ms: Time without a leader, or the length of the step.
+        gap_ms: Time without a leader, or the length of the stall or step.
         skipped: Why the gap is not billed: `step`, or `lost` in a restore.
             Empty for an outage, and before rules version 3.
         restart: An embedded replica started, which extends no lease.
