@@ -118,7 +118,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("--faults", help=f"used in turn (default kill): {', '.join([*FAULTS, *GROUPS])}")
     add("--rounds", type=int, default=ROUNDS, help=f"number of faults (default {ROUNDS})")
-    add("--replicas", type=int, choices=(3, 5), default=3, help="cluster size (default 3)")
+    add("--replicas", type=int, choices=(1, 3, 5), default=3, help="cluster size (default 3)")
     add(
         "--release",
         choices=RELEASES,
@@ -164,6 +164,8 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     for option, known in (("faults", [*FAULTS, *GROUPS]), ("bugs", BUGS)):
         if unknown := [name for name in getattr(arguments, option) if name not in known]:
             parser.error(f"--{option}: {unknown[0]!r} is unknown; choose from {', '.join(known)}")
+    if arguments.replicas == 1 and not set(arguments.faults) <= set(GROUPS["stall"]):
+        parser.error("--replicas 1 has no failover; use it with --faults stall")
     if arguments.rounds < 1 or arguments.agents < 1:
         parser.error("--rounds and --agents must be at least 1")
     if is_soak and not 1 <= arguments.soak <= 24 * 60:

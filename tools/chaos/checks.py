@@ -22,6 +22,7 @@ The checks, with the planted bugs that must fail them:
 - `rollups`: Each replica's grant counts and allocated totals equal the model exactly, by tenant and kind.
   Bug: `rollups-late`.
 - `access`: A token fails outside its scope and after its revocation. Bug: `tokens-ignored`.
+- `lease`: A stall ends no lease that is being renewed, and an abandoned one expires.
 - `time`: Cluster time stays within two minutes of real time. Bug: `wall-clock` with `clock`.
 - `disagreement`, `digests`, `invariants`: Replicas store identical blocks without gaps, and have equal,
   consistent states.

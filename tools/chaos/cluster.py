@@ -14,6 +14,7 @@ from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.security.key_files import create_key_file
 from raftalloc.system import SystemClock
+from tools.chaos.plan import HUNG_DISK
 from tools.support import releases
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class ChaosCluster(LocalCluster):
     Attributes:
         on_release: The replicas that start with the released software.
         with_key: The replicas that start with encryption at rest.
+        hung_disk_file: While it exists, every replica's `fdatasync` blocks, if the plan has that fault.
     """
 
     def __init__(self, plan: Plan, directory: Path, network: Network | None) -> None:
@@ -51,12 +53,11 @@ class ChaosCluster(LocalCluster):
         path.write_text(_render_config(plan, network), encoding="utf-8")
         super().__init__(directory, load_config(path))
         self._plan, self._network = plan, network
+        self.hung_disk_file = directory / "disks.hung"
         self.on_release = set(plan.replica_ids if plan.upgrades else ())
         self.with_key = set(
             plan.replica_ids if plan.encrypted and not plan.starts_without_features else ()
         )
-        if plan.upgrades:
-            releases.extract(plan.release, directory / "release")
         create_key_file(directory / "keys")
         (directory / "logs").mkdir()
         for name in self.replica_ids:
@@ -109,7 +110,7 @@ class ChaosCluster(LocalCluster):
 
     def _environment(self, name: str) -> dict[str, str]:
         plan, is_old = self._plan, name in self.on_release
-        source = self.directory / "release" if is_old else releases.ROOT
+        source = releases.shared_source(plan.release) if is_old else releases.ROOT
         variables = {
             "PYTHONPATH": os.pathsep.join(map(str, (INJECTION, source))),
             "PYTHONSAFEPATH": "1",
@@ -120,6 +121,8 @@ class ChaosCluster(LocalCluster):
             variables["CHAOS_BUGS"] = ",".join(plan.bugs)
         if "clock" in plan.faults:
             variables["CHAOS_CLOCK"] = str(self._clock_file(name))
+        if HUNG_DISK in plan.faults:
+            variables["CHAOS_HUNG_DISK"] = str(self.hung_disk_file)
         if plan.soak_seconds:
             variables["CHAOS_RETENTION_SECONDS"] = str(plan.retention_seconds)
         if name in self.with_key:

@@ -2,6 +2,9 @@
 
     kill, kill-follower, kill-all   SIGKILL the leader, a follower or all replicas, then restart
     pause               SIGSTOP the leader, then SIGCONT
+    pause-all           SIGSTOP all replicas for twice a lease, then SIGCONT
+    starve              let all replicas run for only a twentieth of the time, as if short of CPU
+    hung-disk           block fdatasync on all replicas for twice a lease
     restart             SIGTERM the leader, then restart
     clock               step all wall clocks a little and the leader's a lot, then kill the leader
     certificates        renew all and revoke the old ones, then renew again and let those expire
@@ -14,7 +17,8 @@
     power               shut down all file systems without flushing, then kill, remount and restart
 
 `partition` stands for all three partitions. No call may fail during `certificates`. Faults that are
-listed with `upgrade` hit the mixed cluster.
+listed with `upgrade` hit the mixed cluster. `stall` stands for pause-all, starve and hung-disk, which
+must end no lease that is being renewed.
 """
 
 from __future__ import annotations
@@ -38,8 +42,9 @@ from raftalloc.errors import RaftallocError
 from raftalloc.system import sync_directory
 from tools.chaos import links, power
 from tools.chaos.calls import CALL_SECONDS
+from tools.chaos.leases import LEASE_SECONDS
 from tools.chaos.links import CUT, Impairment
-from tools.chaos.plan import CERTIFICATES, UPGRADE
+from tools.chaos.plan import CERTIFICATES, HUNG_DISK, UPGRADE
 from tools.chaos.power import PowerDisk
 from tools.support import releases
 from tools.support.certificates import now_s, renew_all
@@ -60,6 +65,9 @@ MAJORITY_STEP_SECONDS: Final = 4
 CLOCK_CHECK_SECONDS: Final = 1.5
 FULL_DISK_SECONDS: Final = 10.0
 """A replica can live on preallocated space for longer. The fault then ends without a failover."""
+STALL_SECONDS: Final = 2 * LEASE_SECONDS
+STARVED_SECONDS: Final = (0.95, 0.05)
+"""The stopped and the running part of each second."""
 RENEWAL_STEP_SECONDS: Final = 2
 YEAR_SECONDS: Final = 365 * 86_400
 EXIT_SECONDS: Final = 60.0
@@ -103,6 +111,25 @@ class Injector:
     async def pause_leader(self, leader: str) -> None:
         """SIGSTOP the leader, which keeps its connections open."""
         self._signal(leader, signal.SIGSTOP)
+
+    async def pause_all(self, _leader: str) -> None:
+        """SIGSTOP every replica, as if their machines were paused, and continue them later."""
+        await self._stop_all(STALL_SECONDS)
+
+    async def starve_all(self, _leader: str) -> None:
+        """Give every replica only short turns on the CPU."""
+        stopped, running = STARVED_SECONDS
+        for _ in range(round(STALL_SECONDS / (stopped + running))):
+            await self._stop_all(stopped)
+            await asyncio.sleep(running)
+
+    async def hang_disks(self, _leader: str) -> None:
+        """Block every replica's `fdatasync` for a while."""
+        self.cluster.hung_disk_file.touch()
+        try:
+            await asyncio.sleep(STALL_SECONDS)
+        finally:
+            self.cluster.hung_disk_file.unlink()
 
     async def restart_leader(self, leader: str) -> None:
         """SIGTERM the leader, which transfers leadership."""
@@ -240,6 +267,15 @@ class Injector:
         self.hit, self.began = [name], time.monotonic()
         self.cluster.signal(name, number)
 
+    async def _stop_all(self, seconds: float) -> None:
+        for name in self.cluster.replica_ids:
+            self.cluster.signal(name, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            for name in self.cluster.replica_ids:
+                self.cluster.signal(name, signal.SIGCONT)
+
     def _followers(self, leader: str) -> list[str]:
         return [name for name in self.cluster.replica_ids if name != leader]
 
@@ -303,6 +339,7 @@ class Fault:
         hold_ms: The range of its duration after writes have resumed.
         fails_over: Whether it takes the leader away from a majority that keeps running.
         is_invisible: Whether every call must succeed during it.
+        is_stall: Whether it stops all replicas from serving, while they keep running.
     """
 
     begin: Callable[[Injector, str], Awaitable[None]]
@@ -311,11 +348,13 @@ class Fault:
     hold_ms: tuple[int, int] = (100, 500)
     fails_over: bool = True
     is_invisible: bool = False
+    is_stall: bool = False
 
     @property
     def restarts(self) -> bool:
         """Whether it ends a replica's process."""
-        return not self.is_invisible and self.end not in (Injector.heal, Injector.resume)
+        is_undone = self.end in (Injector.heal, Injector.resume)
+        return not (self.is_invisible or self.is_stall or is_undone)
 
     @property
     def needs_network(self) -> bool:
@@ -332,9 +371,16 @@ def _network_fault(begin: Callable[[Injector, str], Awaitable[None]], *, cuts: b
     return Fault(begin, Injector.heal, links.unavailable_reason, (1000, 3000), fails_over=cuts)
 
 
+def _stall(begin: Callable[[Injector, str], Awaitable[None]]) -> Fault:
+    return Fault(begin, Injector.nothing, fails_over=False, is_stall=True)
+
+
 FAULTS: Final = {
     "kill": Fault(Injector.kill_leader, Injector.start_again),
     "pause": Fault(Injector.pause_leader, Injector.resume),
+    "pause-all": _stall(Injector.pause_all),
+    "starve": _stall(Injector.starve_all),
+    HUNG_DISK: _stall(Injector.hang_disks),
     "kill-follower": Fault(Injector.kill_follower, Injector.start_again, fails_over=False),
     "kill-all": Fault(Injector.kill_all, Injector.nothing, fails_over=False),
     "restart": Fault(Injector.restart_leader, Injector.start_again),
@@ -360,6 +406,7 @@ FAULTS: Final = {
 RESTART_ALL: Final = ("kill-all", "power", UPGRADE)
 GROUPS: Final = {
     "partition": [name for name in FAULTS if name.startswith("partition-")],
+    "stall": [name for name, fault in FAULTS.items() if fault.is_stall],
     "mixed": [name for name in FAULTS if name != UPGRADE],
 }
 

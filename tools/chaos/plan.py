@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 UPGRADE: Final = "upgrade"
 CERTIFICATES: Final = "certificates"
+HUNG_DISK: Final = "hung-disk"
 LATEST_RELEASE: Final = list(RELEASES)[-1]
 
 

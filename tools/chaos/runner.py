@@ -17,6 +17,7 @@ from tools.chaos.calls import EXPECTED, Calls
 from tools.chaos.cluster import ChaosCluster
 from tools.chaos.faults import FAULTS, Injector, own_disks
 from tools.chaos.history import History
+from tools.chaos.leases import LeaseWitness
 from tools.chaos.log_copy import LogCopy
 from tools.chaos.probe import until_written
 from tools.chaos.report import Report, Round, Violation
@@ -91,6 +92,7 @@ class _Run:
         self._injector, self._cluster = injector, injector.cluster
         self._workload, self._calls = workload, workload.calls
         self._rng = Random(plan.seed)
+        self._leases = LeaseWitness(self._calls, workload.fleet)
         self._soak = Soak(self._cluster, self._calls, workload.fleet) if plan.soak_seconds else None
 
     async def execute(self) -> None:
@@ -129,7 +131,9 @@ class _Run:
             is_over = self._soak is not None and left <= calm
             await self._supervised(asyncio.sleep(left if is_over else calm))
             if not is_over:
-                self._record(await self._round(name))
+                is_stall = FAULTS[name].is_stall
+                async with self._leases.watching() if is_stall else contextlib.nullcontext():
+                    self._record(await self._round(name))
                 await self._enable_features()
             report.seconds = time.monotonic() - began
             if is_over:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 SECTOR = 512
 NEVER = 1 << 62
+HUNG_POLL_SECONDS = 0.05
 
 
 class Rng(Protocol):
@@ -131,6 +132,7 @@ class SimulatedDisk:
         self.timers = timers
         self.seconds: Callable[[], float] = lambda: 0.0005
         self.generation = 0
+        self.is_hung = False
         self.kill_after = NEVER
         self.counts: Counter[str] = Counter()
         self.files: dict[str, Inode] = {}
@@ -202,7 +204,11 @@ class SimulatedDisk:
             self.timers.call_later(self.seconds(), lambda: self._run(generation))
 
     def _run(self, generation: int) -> None:
-        if generation == self.generation:
+        if generation != self.generation:
+            return
+        if self.is_hung and self.timers is not None:
+            self.timers.call_later(HUNG_POLL_SECONDS, lambda: self._run(generation))
+        else:
             self.run_one()
 
     def run_one(self) -> bool:

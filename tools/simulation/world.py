@@ -16,6 +16,7 @@ from tools.simulation.clients.access import AccessAdministrator
 from tools.simulation.clients.allocations import Caller, Reader, register_fleet
 from tools.simulation.clients.budgets import run_budget_races
 from tools.simulation.clients.holders import run_holders
+from tools.simulation.clients.leases import LeaseWitness
 from tools.simulation.clients.migrations import create_callers
 from tools.simulation.clients.pools import run_pool_clients
 from tools.simulation.clients.rate_limits import RateWorkload
@@ -28,6 +29,7 @@ from tools.simulation.faults.edges import EdgeFailovers
 from tools.simulation.faults.membership import Operator
 from tools.simulation.faults.nemesis import Nemesis
 from tools.simulation.faults.plan import draw_plan, without_faults
+from tools.simulation.faults.stalls import Stalls
 from tools.simulation.loop import START_SECONDS, Livelock, new_loop
 from tools.simulation.network import NetworkConditions, SimNetwork
 from tools.simulation.oracles.cluster_time import CATCH_UP_SECONDS, TimeOracle
@@ -162,6 +164,11 @@ class World:
         if kinds.EDGE in plan.names:
             tasks.append(self.loop.create_task(run_pool_clients(self), name="pools"))
             nemeses.append(self.loop.create_task(self.edges.run(), name="edges"))
+        if kinds.STALL in plan.names:
+            witness = LeaseWitness(self)
+            tasks.append(self.loop.create_task(witness.run(), name="witness"))
+            stalls = Stalls(self, RandomSource(self.seed, "stalls"), witness)
+            nemeses.append(self.loop.create_task(stalls.run(), name="stalls"))
         try:
             await self._advance(self._fault_seconds)
             for nemesis in nemeses:
@@ -190,6 +197,7 @@ class World:
         for replica_id in self.ids:
             if replica_id in self.processes:
                 self.processes[replica_id].clock.resume()
+            self._disks[replica_id].is_hung = False
             if replica_id in self._failing_disks:
                 self.kill(replica_id)
             self.start(replica_id)
@@ -407,6 +415,11 @@ class World:
             self.record_fault(kinds.DISK_ERROR, f"{replica_id} {kind} {os.strerror(code)}")
             self._failing_disks.add(replica_id)
             self._disks[replica_id].fail(kind, code, after=self._rng.randrange(3))
+
+    def hang_disk(self, replica_id: str, seconds: float) -> None:
+        disk = self._disks[replica_id]
+        disk.is_hung = True
+        self.loop.call_later(seconds, setattr, disk, "is_hung", False)
 
     def flood(self, replica_id: str, entries: int) -> None:
         process = self.processes.get(replica_id)

@@ -18,6 +18,8 @@ BY_SEED = {
     "no-sync": ("commit-safety", "leader-completeness", "crash", "single-vote", "liveness"),
     "snapshot-not-persisted": ("state-recovery", "crash", "history"),
     "outage-expires-sessions": ("session-retention",),
+    "stall-ignored": ("lease",),
+    "stalled-time-published": ("lease",),
     "always-truncate": ("commit-safety", "leader-completeness", "crash", "liveness", "durability"),
     "votes-twice": ("single-vote",),
     "vote-not-persisted": ("durability",),

@@ -22,6 +22,17 @@ def _follow_clock_offset(path: str) -> None:
     time.time_ns = lambda: true_ns() + offset[0]
 
 
+def _hang_syncs_while_exists(path: str) -> None:
+    fdatasync = os.fdatasync
+
+    def hanging_sync(descriptor: int) -> None:
+        while os.path.exists(path):
+            time.sleep(0.05)
+        fdatasync(descriptor)
+
+    os.fdatasync = hanging_sync  # type: ignore[assignment]
+
+
 def _shorten_retention(seconds: float) -> None:
     """The shortest retention that can be configured is a day."""
     from raftalloc.service.fsm.retention import Retention
@@ -37,6 +48,8 @@ if os.environ.pop("CHAOS_EXIT_WITH_PARENT", ""):
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 if _path := os.environ.get("CHAOS_CLOCK"):
     _follow_clock_offset(_path)
+if _path := os.environ.get("CHAOS_HUNG_DISK"):
+    _hang_syncs_while_exists(_path)
 if _seconds := os.environ.pop("CHAOS_RETENTION_SECONDS", ""):
     _shorten_retention(float(_seconds))
 if _names := os.environ.get("CHAOS_BUGS"):

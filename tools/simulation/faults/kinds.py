@@ -29,6 +29,8 @@ LOST_DISK = "lost-disk"
 REPLACE_LEADER = "replace-leader"
 EDGE = "edge"
 """Adds the pool clients, and failovers timed at their events (edges.py)."""
+STALL = "stall"
+"""Replaces all other faults by stalls of a whole cluster of one or three replicas (stalls.py)."""
 
 EVENTS = (
     LONG_OUTAGE,
@@ -50,6 +52,8 @@ EVENTS = (
 """Injected at random moments by the nemesis."""
 CHANGES = (ADD_MEMBER, REMOVE_MEMBER, LOST_DISK, REPLACE_LEADER)
 """Membership changes, which the operator makes one at a time."""
-ALL = (*EVENTS, *CHANGES, PACKET_LOSS, LATENCY, CLOCK_DRIFT, KILL_ON_MESSAGE, SLOW_DISK, EDGE)
+CONDITIONS = (PACKET_LOSS, LATENCY, CLOCK_DRIFT, KILL_ON_MESSAGE, SLOW_DISK)
+"""Present throughout a run."""
+ALL = (*EVENTS, *CHANGES, *CONDITIONS, EDGE, STALL)
 OPT_IN = (BIT_FLIP,)
 """Run only when selected by name, because some oracles do not hold after them."""

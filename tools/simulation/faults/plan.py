@@ -39,7 +39,16 @@ class FaultPlan:
 
 
 def draw_plan(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
-    """Include each allowed fault with probability 1/2 (`EDGE`: 1/3), and always at least one."""
+    """Include each allowed fault with probability 1/2 (`EDGE`: 1/3, `STALL`: 1/10), and at least one."""
+    others = [name for name in allowed if name != kinds.STALL]
+    plan = _draw_with_edges(rng, others)
+    if kinds.STALL not in allowed or (others and not rng.happens(1 / 10)):
+        return plan
+    # Other faults could keep a holder from the leader, and then its lease may expire.
+    return replace(_draw(rng, ()), names=(kinds.STALL,), replicas=rng.choice((1, 3)), callers=2)
+
+
+def _draw_with_edges(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
     others = [name for name in allowed if name != kinds.EDGE]
     plan = _draw(rng, others)
     # Drawn last, so that a seed without it is the same run whether or not it is allowed.

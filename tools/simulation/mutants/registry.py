@@ -7,6 +7,7 @@ Defect ids such as S1 and A1 are listed in docs/internals/consensus.md.
 from __future__ import annotations
 
 import contextlib
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,7 @@ from raftalloc.raft.protocol.snapshot_install import SnapshotReceiver
 from raftalloc.raft.protocol.snapshot_send import SnapshotSender
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.service import series
+from raftalloc.service.fsm import outage_meter
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers import divergence
@@ -418,6 +420,20 @@ MUTANTS = {
             "time without a leader counts toward session expiry",
             ((Sessions, "extend_retention", lambda self, gap_ms, now_ms: None),),
             (kinds.CLOCK_JUMP, kinds.KILL),
+        ),
+        Mutant(
+            "stall-ignored",
+            "cluster time",
+            "a stall of the leader counts toward leases and heartbeat timeouts",
+            ((outage_meter, "LATENCY_SECONDS", math.inf),),
+            (kinds.STALL,),
+        ),
+        Mutant(
+            "stalled-time-published",
+            "cluster time",
+            "a stalled leader publishes its clock, which hides the stall from a successor",
+            ((outage_meter.OutageMeter, "is_serving", True),),
+            (kinds.STALL,),
         ),
         Mutant(
             "no-divergence-check",

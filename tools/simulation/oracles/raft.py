@@ -95,6 +95,8 @@ class RaftOracle:
     def _check_election(self, process: ReplicaProcess, term: int) -> None:
         """Check that a majority of the configured incarnations voted for the leader."""
         voters = [member for member in process.raft.members if member.is_voter]
+        if [member.replica_id for member in voters] == [process.replica_id]:
+            return  # A sole voter sends no message that would show its vote.
         votes = [
             member.replica_id
             for member in voters

@@ -19,6 +19,8 @@
 - `paused-state`: No code outside the gate uses the state or its tables while an entry is half applied.
 - `notice`: A long poll returns once its allocation or request changes, or its replica stops leading. A third
   of the seeds check this, and delay one caller's renewals.
+- `lease`: Under the fault `stall`, a holder, a waiter and a node that keep renewing lose nothing, and an
+  abandoned lease expires.
 - `plaintext`: An encrypted disk shows no names.
 - `crash`: No replica with a healthy disk stops, and no rate limiter raises an exception.
 - `liveness`: The cluster commits and converges within 15 simulated seconds of the last fault.

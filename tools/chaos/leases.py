@@ -1,0 +1,79 @@
+"""Check that a stall ends no lease that is being renewed, and that an abandoned one still expires."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
+from tools.chaos.load import PROBE_AGENT, holder
+from tools.chaos.report import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from raftalloc.client.client import Client
+    from tools.chaos.calls import Calls
+
+LEASE_SECONDS: Final = 4
+EXPIRY_SECONDS: Final = 2 * LEASE_SECONDS
+"""The time after a stall by which an abandoned lease must have expired, allowing for an election."""
+
+
+class LeaseWitness:
+    """Holds two leases through a fault, and renews one of them."""
+
+    def __init__(self, calls: Calls, client: Client) -> None:
+        """Report to `calls.violations`."""
+        self._calls = calls
+        self._allocator = client.allocator
+        self._jobs = itertools.count(1)
+
+    @contextlib.asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Take the leases on entry, and check them on exit."""
+        renewed = await self._allocate()
+        renewals = asyncio.create_task(self._keep_renewing(renewed))
+        try:
+            abandoned = await self._allocate()
+            yield
+            await asyncio.sleep(EXPIRY_SECONDS)
+            if not await self._renew(renewed):
+                self._report(renewed, "expired although it was being renewed")
+            if await self._renew(abandoned):
+                self._report(abandoned, "has not expired although it was abandoned")
+        finally:
+            renewals.cancel()
+            await asyncio.wait([renewals])
+
+    async def _allocate(self) -> dict[str, Any]:
+        request = allocator_pb2.AllocateRequest(
+            agent_id=PROBE_AGENT,
+            workflow_id=f"lease/{next(self._jobs):06d}",
+            resources={"cpu": 10},
+            lease_ttl_ms=LEASE_SECONDS * 1000,
+            priority="PRIORITY_CRITICAL",  # So that nothing preempts it.
+        )
+        self._calls.history.add("jobs", request.workflow_id, 1)
+        response = await self._calls.make(self._allocator.allocate, request)
+        return holder(response.granted.allocations[0], PROBE_AGENT)
+
+    async def _keep_renewing(self, lease: dict[str, Any]) -> None:
+        while True:
+            await asyncio.sleep(LEASE_SECONDS / 3)
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                await self._renew(lease)
+
+    async def _renew(self, lease: dict[str, Any]) -> bool:
+        try:
+            await self._calls.make(self._allocator.renew, allocator_pb2.RenewRequest(**lease))
+        except Rejected:
+            return False
+        return True
+
+    def _report(self, lease: dict[str, Any], problem: str) -> None:
+        message = f"the lease of allocation {lease['allocation_id']} {problem}"
+        self._calls.violations.append(Violation("lease", "", 0, message))
