@@ -4,13 +4,27 @@ import os
 
 import pytest
 
+from tools.support.releases import RELEASES
+
+ALL_VARIABLE = "RAFTALLOC_ALL_TESTS"
 LONG_VARIABLE = "RAFTALLOC_LONG_TESTS"
-"""Set by `--long`. Parameters are built at import time, before any fixture can read the option."""
+"""Set by `--all` and `--long`. Parameters are built at import time, before any fixture can read the option."""
+
+
+def is_full_run():
+    """Return whether `--all` or `--long` was given."""
+    return bool(os.environ.get(ALL_VARIABLE))
 
 
 def campaign(*, short, long):
     """Return the size of a randomized test: `long` under `--long`, and otherwise `short`."""
     return long if os.environ.get(LONG_VARIABLE) else short
+
+
+def upgrade_sources():
+    """Return the releases to run beside the working tree: the oldest and newest, or under `--long` all."""
+    oldest, *_, newest = RELEASES
+    return campaign(short=[oldest, newest], long=list(RELEASES))
 
 
 def slow_after_first(values):

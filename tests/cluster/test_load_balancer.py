@@ -43,7 +43,7 @@ class Site:
         self.network = network
         self.directory = directory
         self.certificates = directory / "certs"
-        self.release = releases.extract(RELEASE, directory / "release")
+        self.release = releases.shared_source(RELEASE)
         self.blackhole("add", "app", REPLICAS)
         config = directory / "cluster.toml"
         config.write_text(

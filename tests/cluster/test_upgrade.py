@@ -21,7 +21,7 @@ from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from tests.cluster.support import register_fleet, run_workload, wait_for_grants
 from tests.manager.fleet import until_pending
-from tests.marks import skip_or_fail
+from tests.marks import campaign, skip_or_fail, upgrade_sources
 from tools.support import releases
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -36,7 +36,7 @@ def start_release(release, tmp_path, monkeypatch):
     """Return a function that starts replicas on the released code."""
     if not releases.has_commit(releases.RELEASES[release]):
         skip_or_fail(f"the repository does not contain release {release}; fetch its full history")
-    source = releases.extract(release, tmp_path / "release")
+    source = releases.shared_source(release)
     monkeypatch.chdir(tmp_path)  # `python -m` searches the working directory first.
 
     def start(cluster, *replica_ids):
@@ -101,15 +101,15 @@ asyncio.run(main())
 
 @pytest.mark.parametrize(
     ("release", "side"),
-    [(release, "server") for release in releases.RELEASES]
-    + [(release, "client") for release in releases.RELEASES if release != "0.1.0"],
+    [(release, "server") for release in upgrade_sources()]
+    + [(release, "client") for release in upgrade_sources() if release != "0.1.0"],
 )
-def test_grants_and_ends_arrive_beside_a_release(side, start_release, tmp_path, run):
+def test_grants_and_ends_arrive_beside_a_release(release, side, start_release, tmp_path, run):
     async def scenario():
         async with LocalCluster.create(tmp_path / "cluster", replicas=1, any_ports=True) as cluster:
             (start_release if side == "server" else LocalCluster.start)(cluster)
             await cluster.wait_leader()
-            source = tmp_path / "release" if side == "client" else releases.ROOT
+            source = releases.shared_source(release) if side == "client" else releases.ROOT
             result = await asyncio.to_thread(
                 subprocess.check_output,
                 [sys.executable, "-c", AGENT, cluster.config.path],
@@ -121,7 +121,7 @@ def test_grants_and_ends_arrive_beside_a_release(side, start_release, tmp_path, 
     run(scenario(), timeout=280)
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.parametrize("release", upgrade_sources())
 def test_gang_roles_are_granted_or_rejected_but_never_ignored(
     release, start_release, tmp_path, run
 ):
@@ -168,8 +168,10 @@ async def make_limited_call(client):
     await registry.close()
 
 
-@pytest.mark.parametrize(("release", "rules"), releases.RULES_VERSIONS.items())
-def test_rolling_upgrade_loses_no_write(release, rules, start_release, tmp_path, run):
+@pytest.mark.parametrize("release", upgrade_sources())
+def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
+    rules = releases.RULES_VERSIONS[release]
+
     async def upgrade(cluster, client, acks):
         leader = await cluster.wait_leader()
         followers = [each for each in cluster.replica_ids if each != leader]
@@ -224,7 +226,7 @@ def test_rolling_upgrade_loses_no_write(release, rules, start_release, tmp_path,
     run(scenario(), timeout=280)
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("release", campaign(short=["0.1.0"], long=["0.1.0", "0.2.0"]))
 def test_acquire_waits_without_a_lease_on_older_servers_and_rules(start_release, tmp_path, run):
     async def check(cluster):
         async with ResourceManager(cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:

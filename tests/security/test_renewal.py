@@ -20,6 +20,7 @@ from raftalloc.raft.transport import tcp
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.server.transport import leader_probe
+from tests.marks import upgrade_sources
 from tests.security.renewal_cluster import Cluster
 from tools.support import releases
 from tools.support.certificates import Authority, now_s
@@ -268,11 +269,12 @@ def test_token_client_reloads_its_ca(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "commit"), releases.RELEASES.items())
-def test_released_client_survives_expiry(on_cluster, tmp_path, version, commit):
+@pytest.mark.parametrize("version", upgrade_sources())
+def test_released_client_survives_expiry(on_cluster, version):
+    commit = releases.RELEASES[version]
     if not releases.has_commit(commit):
         pytest.skip(f"the repository does not contain commit {commit}")
-    source = releases.extract(version, tmp_path / "release")
+    source = releases.shared_source(version)
 
     async def scenario(cluster):
         pipe = asyncio.subprocess.PIPE

@@ -1,8 +1,10 @@
 """Source trees of the releases, for running them beside the working tree."""
 
+import contextlib
 import io
 import subprocess
 import tarfile
+import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -31,3 +33,15 @@ def extract(version: str, directory: Path, *, path: str = "raftalloc") -> Path:
     # Without a compiled cache, each replica would spend a minute of CPU on the optional fast path.
     (directory / "numba.py").write_text("raise ImportError\n")
     return directory
+
+
+def shared_source(version: str) -> Path:
+    """Return a release's package for PYTHONPATH. Runs share it and its bytecode, so do not change it."""
+    source = ROOT / "build/releases" / RELEASES[version]
+    if not source.exists():
+        source.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=source.parent) as scratch:
+            staged = extract(version, Path(scratch) / version)
+            with contextlib.suppress(OSError):  # Another process was quicker.
+                staged.rename(source)
+    return source

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
 from tests.integrations.kubernetes.jobs import finish, has_condition, job_path, queue_job
 from tests.integrations.kubernetes.site import Site, cli
-from tests.marks import skip_or_fail
+from tests.marks import skip_or_fail, upgrade_sources
 from tools.support import releases
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
@@ -19,20 +19,21 @@ def is_pinned(site, name):
     return REQUIRED in site.pods()[name]["spec"]["affinity"]["nodeAffinity"]
 
 
-def use_release(version, directory, monkeypatch):
+def use_release(version, monkeypatch):
     """Make child processes run a release's code, until `monkeypatch` is undone."""
     if not releases.has_commit(releases.RELEASES[version]):
         skip_or_fail("the release is not in this clone's history")
-    released = releases.extract(version, directory)
+    released = releases.shared_source(version)
     monkeypatch.setenv("PYTHONPATH", str(released))
     monkeypatch.chdir(released)
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("version", [each for each in upgrade_sources() if each >= "0.3.0"])
 def test_jobs_of_the_released_controller_finish_under_the_new_one(
-    plane, namespace, tmp_path, monkeypatch, request
+    version, plane, namespace, tmp_path, monkeypatch, request
 ):
-    use_release("0.3.0", tmp_path / "release", monkeypatch)
+    use_release(version, monkeypatch)
     with deployment(tmp_path / "cluster") as system:
         system.start_controller(plane.kubeconfig)
         monkeypatch.undo()
@@ -61,7 +62,7 @@ def test_jobs_of_the_released_controller_finish_under_the_new_one(
 def test_the_controller_takes_over_from_the_released_one(
     plane, namespace, tmp_path, monkeypatch, request
 ):
-    use_release("0.2.0", tmp_path / "release", monkeypatch)
+    use_release("0.2.0", monkeypatch)
     with deployment(tmp_path / "cluster") as system:
         system.start_controller(plane.kubeconfig)
         monkeypatch.undo()
