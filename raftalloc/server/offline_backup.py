@@ -48,7 +48,7 @@ from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact
 from raftalloc.system import SystemClock, SystemDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Callable, Container
 
     from raftalloc.security.keyring import Keyring
     from raftalloc.storage.directory import DataDirectory
@@ -86,10 +86,17 @@ def require_outside(source: Path, target: Path) -> None:
         )
 
 
-def back_up_directory(source: Path, file: Path, keys: Keyring, file_keys: Keyring) -> BackupResult:
+def back_up_directory(
+    source: Path,
+    file: Path,
+    keys: Keyring,
+    file_keys: Keyring,
+    on_start: Callable[[], None] = lambda: None,
+) -> BackupResult:
     """Write a backup of `source`, which `keys` open, under `file_keys`.
 
-    Needs room beside `file` for a copy of the directory. Raises DataDirectoryError.
+    Needs room beside `file` for a copy of the directory. `on_start` is called once the source is
+    known to be stopped, before anything is written. Raises DataDirectoryError.
     """
     identity = identify(source)
     select_key(str(source), identity, keys)
@@ -98,6 +105,8 @@ def back_up_directory(source: Path, file: Path, keys: Keyring, file_keys: Keyrin
         raise DataDirectoryError(
             f"{source}: this replica diverged from its peers; use another replica or a backup"
         )
+    with offline.hold_unused(str(source)):
+        on_start()
     with (
         BackupWriter(file, file_keys) as writer,
         tempfile.TemporaryDirectory(prefix=".raftalloc-copy-", dir=file.parent) as copy,

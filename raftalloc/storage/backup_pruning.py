@@ -6,6 +6,7 @@ The newest intact backup is never deleted, and neither is a file that is not a b
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -44,13 +45,20 @@ class BackupPruner:
         self._on_delete = on_delete
         self._deletable: list[Path] | None = None
 
-    def write_with_room(self, write: Callable[[], Result]) -> Result:
-        """Call `write`, and again with more room each time that it fills the disk."""
-        directory = self._file.parent
+    def make_room(self) -> None:
+        """Free the expected space. Call this only once the source has begun to supply the backup."""
         backups = self._list_backups()
-        if backups and not self._file.exists():
+        is_taken = self._file.exists() or os.path.exists(f"{self._file}{TEMP_SUFFIX}")
+        if backups and not is_taken:
             # A failed attempt costs time, and fills the disk for its other users.
             self._free_until(int(backups[-1].stat().st_size * GROWTH_RATIO))
+
+    def write_with_room(self, write: Callable[[], Result]) -> Result:
+        """Call `write`, and again with more room each time that it fills the disk.
+
+        `write` must not touch the disk before it has called `make_room`.
+        """
+        directory = self._file.parent
         while True:
             try:
                 return write()

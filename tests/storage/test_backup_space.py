@@ -26,7 +26,12 @@ def write_pruning(path, size, pattern="*.backup"):
     """Write an incompressible backup, and return the names of the deleted files."""
     deleted = []
     pruner = BackupPruner(path, pattern, NO_ENCRYPTION, lambda old: deleted.append(old.name))
-    pruner.write_with_room(lambda: write(path, os.urandom(size)))
+
+    def attempt():
+        pruner.make_room()
+        write(path, os.urandom(size))
+
+    pruner.write_with_room(attempt)
     return deleted
 
 

@@ -54,7 +54,8 @@ def backup(
             "--prune",
             metavar="PATTERN",
             help="If space is short, delete the oldest backups beside FILE whose names match, "
-            "such as '*.backup'. The newest intact one always stays.",
+            "such as '*.backup'. Nothing is deleted until the backup has started, "
+            "and the newest intact one always stays.",
         ),
     ] = "",
 ) -> None:
@@ -69,21 +70,24 @@ def backup(
     keyring = NO_ENCRYPTION if unencrypted else keys.load()
     pruned: list[str] = []
 
-    async def back_up(client: Client) -> BackupResult:
-        if not (keyring.is_enabled or unencrypted):
-            await _require_unencrypted_cluster(client)
-        return await back_up_cluster(client, file, keyring)
-
-    def write() -> BackupResult:
-        if data_dir is None:
-            return connection.call(back_up)
-        return back_up_directory(data_dir, file, keys.load() if unencrypted else keyring, keyring)
-
     def report_deletion(path: Path) -> None:
         pruned.append(str(path))
         output.print_line(f"deleted {path} to make room", error=True)
 
-    made = BackupPruner(file, prune, keyring, report_deletion).write_with_room(write)
+    pruner = BackupPruner(file, prune, keyring, report_deletion)
+
+    async def back_up(client: Client) -> BackupResult:
+        if not (keyring.is_enabled or unencrypted):
+            await _require_unencrypted_cluster(client)
+        return await back_up_cluster(client, file, keyring, pruner.make_room)
+
+    def write() -> BackupResult:
+        if data_dir is None:
+            return connection.call(back_up)
+        source_keys = keys.load() if unencrypted else keyring
+        return back_up_directory(data_dir, file, source_keys, keyring, pruner.make_room)
+
+    made = pruner.write_with_room(write)
     _print_warnings(made.warnings)
     record: dict[str, output.JsonValue] = {
         "file": str(file),

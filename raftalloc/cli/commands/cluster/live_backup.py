@@ -21,6 +21,7 @@ from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from raftalloc.client.client import Client
@@ -35,15 +36,20 @@ PRUNED_ATTEMPTS_MAX: Final = 3
 _FAILURES: Final = (ReplicaFailed, Unavailable, OutcomeUnknown)
 
 
-async def back_up_cluster(client: Client, file: Path, keyring: Keyring) -> BackupResult:
-    """Write a backup that has every write acknowledged before the call."""
+async def back_up_cluster(
+    client: Client, file: Path, keyring: Keyring, on_start: Callable[[], None] = lambda: None
+) -> BackupResult:
+    """Write a backup that has every write acknowledged before the call.
+
+    `on_start` is called when a replica has begun to send the backup, before anything is written.
+    """
     with suppress(*_FAILURES):
         await client.admin.record_backup(admin_pb2.RecordBackupRequest(), timeout=RECORD_SECONDS)
     status = await client.admin.status()
     if not (leader := status.leader_address) and status.role != "leader":
         raise Unavailable("the cluster has no leader; try again")
     status = await client.admin.status(endpoint=leader)
-    backup = _Backup(client, file, keyring, status.digest_index)
+    backup = _Backup(client, file, keyring, status.digest_index, on_start)
     index, blocks = await backup.write_from_any(leader, status)
     try:
         with suppress(UnknownMethod):  # An older release.
@@ -57,11 +63,19 @@ async def back_up_cluster(client: Client, file: Path, keyring: Keyring) -> Backu
 class _Backup:
     """The attempts to write one file. Each returns the last index and the number of blocks."""
 
-    def __init__(self, client: Client, file: Path, keyring: Keyring, min_index: int) -> None:
+    def __init__(
+        self,
+        client: Client,
+        file: Path,
+        keyring: Keyring,
+        min_index: int,
+        on_start: Callable[[], None],
+    ) -> None:
         self._client = client
         self._file = file
         self._keyring = keyring
         self._min_index = min_index
+        self._on_start = on_start
         self.warnings: list[str] = []
 
     async def write_from_any(
@@ -132,8 +146,11 @@ class _Backup:
                 begin = rollups_pb2.ExportRollupsRequest()
                 rollups = await client.usage.export_rollups(begin, endpoint=endpoint)
         status = await self._wait_until_current(endpoint)
+        state_request = admin_pb2.ReadStateRequest(at_index=status.digest_index)
+        first_part = await client.admin.read_state(state_request, endpoint=endpoint)
+        self._on_start()
         with ProgressBar() as progress, BackupWriter(self._file, self._keyring) as writer:
-            index = await _write_state(client, endpoint, writer, status)
+            index = await _write_state(client, endpoint, writer, status.cluster_id, first_part)
             await _write_rollups(client, endpoint, writer, rollups)
             if not position:  # A salvaged backup lacks the blocks that follow the base.
                 await _write_base(client, endpoint, writer, index)
@@ -181,16 +198,18 @@ async def _write_base(client: Client, endpoint: str, writer: BackupWriter, last_
 
 
 async def _write_state(
-    client: Client, endpoint: str, writer: BackupWriter, status: admin_pb2.StatusResponse
+    client: Client,
+    endpoint: str,
+    writer: BackupWriter,
+    cluster_id: str,
+    part: admin_pb2.ReadStateResponse,
 ) -> int:
-    """Write the backup header and state snapshot, and return the snapshot's log index."""
-    request = admin_pb2.ReadStateRequest(at_index=status.digest_index)
-    part = await client.admin.read_state(request, endpoint=endpoint)
+    """Write the backup header and the snapshot that begins with `part`, and return its log index."""
     index = part.index
     total = part.total_bytes
     head = BackupHeader(
         format=FORMAT,
-        cluster_id=status.cluster_id,
+        cluster_id=cluster_id,
         index=index,
         chain=part.chain_digest,
         state_bytes=total,
