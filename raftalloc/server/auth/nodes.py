@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING
 from raftalloc.core import work
 from raftalloc.core.access.targets import Target, node_target, registered_pool
 from raftalloc.core.model.access import MANAGE_NODES, MANAGE_POOLS
+from raftalloc.core.model.commands import MergeNode
+from raftalloc.core.model.node_layers import AGENT, PROGRAM
 from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftalloc.core.access.authority import Authority
-    from raftalloc.core.model.commands import MergeNode, RegisterNode
+    from raftalloc.core.model.commands import RegisterNode
     from raftalloc.core.state.root import State
 
 
@@ -30,11 +32,26 @@ def check_reported(state: State, authority: Authority, node_ids: Iterable[str]) 
         if owner and authority.is_denied(state, MANAGE_NODES, target):
             raise Forbidden(
                 f"node_id: node {node_id} belongs to another principal than {authority.principal}; "
-                "use another ID, or have an administrator remove the node or unbind its owner"
+                "give this machine another host name or node ID (`raftalloc agent --node-id`), or, "
+                "if it replaces that node, have an administrator remove the node first"
             )
         if not (owner or authority.also_has(state, MANAGE_NODES, target)):
             unowned[node_id] = None
     return tuple(unowned)
+
+
+def acquired_by_registration(
+    state: State, authority: Authority, command: RegisterNode | MergeNode
+) -> tuple[str, ...]:
+    """Return the node that the caller has just registered, if it becomes the owner.
+
+    An administrator owns a machine that it reports, but not one that it only describes for an agent.
+    """
+    node_id = command.node_id
+    is_own_machine = isinstance(command, MergeNode) and command.source in (PROGRAM, AGENT)
+    if is_own_machine and state.rules.strict_delegation:
+        return () if state.access.node_owner(node_id) else (node_id,)
+    return check_reported(state, authority, (node_id,))
 
 
 def check_registration(

@@ -26,7 +26,7 @@ from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Rejected, Unavailable
 from raftalloc.server import validation
-from raftalloc.server.auth.nodes import check_registration, check_reported
+from raftalloc.server.auth.nodes import acquired_by_registration, check_registration, check_reported
 from raftalloc.server.convert import bindings, node_columns, requests, responses, throttle_requests
 from raftalloc.server.status import rejection_to_error
 
@@ -76,7 +76,7 @@ class FleetServicer:
                 raise requests.empty_capacity_error() from error
             raise
         await self._claim(
-            check_reported(self._engine.state, call.authority, [command.node_id]), call
+            acquired_by_registration(self._engine.state, call.authority, command), call
         )
         if self._api_rate_limit and self._engine.state.rules_version >= RULES_2:
             await self._add_rate_limits(request, call)

@@ -248,6 +248,38 @@ def test_node_belongs_to_the_first_node_principal_that_reports_it(report):
     run(scenario)
 
 
+def merge(client, source, memory=24):
+    message = fleet_pb2.RegisterNodeRequest(
+        node_id="n", capacity={"memory": memory}, merge={"source": source}
+    )
+    return client.fleet.register_node(message)
+
+
+@pytest.mark.parametrize("source", ["SOURCE_PROGRAM", "SOURCE_AGENT"])
+def test_second_machine_cannot_take_the_node_of_an_administrator(source):
+    async def scenario(harness):
+        await merge(await harness.as_principal("first", "admin"), source)
+        second = await harness.as_principal("second", "node")
+        with pytest.raises(Forbidden, match="another host name"):
+            await merge(second, source, memory=1)
+        with pytest.raises(Forbidden):
+            await heartbeat(second, "n")
+        (node,) = (await harness.admin.fleet.list_nodes()).nodes
+        assert node.capacity["memory"] == 24
+
+    run(scenario)
+
+
+def test_agent_takes_over_a_node_that_an_administrator_described():
+    async def scenario(harness):
+        await merge(await harness.as_principal("first", "admin"), "SOURCE_OPERATOR")
+        await merge(await harness.as_principal("host", "node"), "SOURCE_AGENT")
+        with pytest.raises(Forbidden):
+            await merge(await harness.as_principal("second", "node"), "SOURCE_AGENT")
+
+    run(scenario)
+
+
 @pytest.mark.slow
 def test_changing_the_pool_of_a_node_needs_manage_pools():
     async def scenario(harness):

@@ -111,7 +111,10 @@ async def _join(
                 f"{name} may not register a node; omit --register, "
                 "or ask for an invitation with --role node"
             )
-        node_id = await register_this_machine(client) if register else ""
+        try:
+            node_id = await register_this_machine(client) if register else ""
+        except Forbidden as error:
+            raise Forbidden(f"{error}; to connect without a node, omit --register") from error
     return [describe_binding(each.binding) for each in grants], node_id
 
 
