@@ -26,6 +26,7 @@ from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
     OutcomeUnknown,
+    Overloaded,
     RaftallocError,
     Rejected,
     Unauthenticated,
@@ -84,6 +85,7 @@ _EXIT_CODES: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
 )
 _DEFAULT_REMEDIES: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
     (Compacted, "start from the oldest retained index"),
+    (Overloaded, "nothing was changed; try again once the cause above has passed or been fixed"),
     (
         Unavailable,
         "check the cluster with `raftalloc status`, start one with `raftalloc up`, "

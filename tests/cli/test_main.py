@@ -79,6 +79,10 @@ def test_error_names_field_and_remedy(fake_cluster, raftalloc):
     assert fake_cluster.calls == []
 
 
+def test_remedy_for_a_refusal_does_not_start_a_cluster():
+    assert "raftalloc up" not in output.remedy_for(errors.Overloaded("disk space is low"))
+
+
 def test_json_errors_go_to_stdout(fake_cluster, raftalloc):
     result = raftalloc("submit", "cpu=-1", "--json")
     assert result.stderr == ""

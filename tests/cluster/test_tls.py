@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
+from raftalloc.client.rpc.status import OtherCluster
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Forbidden, Unauthenticated, Unavailable
 from raftalloc.security.certificates import CertificateAndKey, create_ca, create_leaf
@@ -171,14 +174,14 @@ def invalid_files(cluster: LocalCluster, directory: Path, problem: str) -> TlsFi
 @pytest.mark.parametrize(
     ("problem", "error", "message"),
     [
-        ("plaintext", Unavailable, "probably requires TLS"),
+        ("plaintext", Unavailable, "connection limit, or, if it has TLS on, set RAFTALLOC_TLS_DIR"),
         ("other CA", Unavailable, r"probably rejected .*eve.pem"),
         ("expired", Unavailable, r"eve.pem has expired"),
         ("not yet valid", Unavailable, r"eve.pem is not valid before"),
         (
             "other cluster",
-            Unauthenticated,
-            "spiffe://raftalloc/others/client/eve; use one issued for cluster",
+            OtherCluster,
+            "the certificate is for spiffe://raftalloc/others/client/eve",
         ),
     ],
 )
@@ -193,6 +196,40 @@ def test_invalid_certificate_error_names_the_cause(
     async def scenario() -> None:
         with pytest.raises(error, match=message):
             await principal_at(cluster, "n1", invalid_files(cluster, tmp_path, problem))
+
+    run(scenario())
+
+
+def test_client_moves_on_from_a_replica_of_another_cluster(cluster, tmp_path, run):
+    other = LocalCluster.create(tmp_path, replicas=1, cluster_id="others", any_ports=True)
+    (tmp_path / "certs").mkdir()
+    for name in ("ca.pem", "ca-key.pem"):
+        shutil.copy(authority_of(cluster).directory / name, tmp_path / "certs")
+
+    def connect(*endpoints: str) -> Client:
+        return Client([*other.endpoints, *endpoints], tls=cluster.tls, timeout=WAIT_TIMEOUT_S)
+
+    async def watch(client: Client) -> None:
+        async with aclosing(client.events.watch(events_pb2.WatchRequest(from_index=1))) as stream:
+            await anext(stream)
+
+    calls = (
+        lambda client: client.allocator.allocate(allocate_request()),
+        lambda client: client.fleet.list_nodes(stale=True),
+        lambda client: client.admin.status(),
+        watch,
+    )
+
+    async def scenario() -> None:
+        async with other:
+            other.start()
+            await other.wait_responsive()
+            for call in calls:
+                async with connect(*cluster.endpoints) as client:
+                    await call(client)
+                async with connect() as client:
+                    with pytest.raises(Unauthenticated, match="belongs to cluster 'others'"):
+                        await call(client)
 
     run(scenario())
 

@@ -279,8 +279,8 @@ class SecureChannels:
         if self._tls is None:
             if "failed to connect" in lowered and "socket closed" in lowered:
                 return (
-                    "the server closed the connection and probably requires TLS; "
-                    "set RAFTALLOC_TLS_DIRECTORY or pass tls="
+                    "the server closed the connection; see whether its log reports the connection limit"
+                    ", or, if it has TLS on, set RAFTALLOC_TLS_DIRECTORY or pass tls="
                 )
             return ""
         for marker, hint in _TLS_HINTS:

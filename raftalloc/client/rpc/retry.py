@@ -3,7 +3,7 @@
 Definite errors (`InvalidRequest`, `Rejected`, `Forbidden`) end the call. Transient errors
 (`Unavailable`, `OutcomeUnknown`) are retried with the same idempotency, so a write is applied at
 most once. `ReplicaFailed` is retried for one round of endpoints, because another replica may know
-the outcome.
+the outcome. Another cluster's replica counts as unreachable, unless there is no other address.
 
 The final error describes the whole call, not its last attempt: once an attempt may have been
 applied, only a response for the same idempotency can settle the outcome. A write whose session is gone
@@ -47,6 +47,7 @@ from raftalloc.client.rpc.status import (
     RULES,
     TARGET,
     UNHURRIED_DELAY_S,
+    OtherCluster,
     UnknownMethod,
 )
 from raftalloc.errors import (
@@ -379,7 +380,12 @@ class Caller:
                 response, trailing = await send(self._router.pick(), (TARGET, address))
                 if trailing.get(TARGET) == address:  # An older replica responds for itself.
                     return response, trailing
-        return await send(address)
+        try:
+            return await send(address)
+        except OtherCluster as error:
+            if is_named:
+                raise Unauthenticated(str(error)) from error
+            raise
 
     async def _assign_before_deadline(
         self, state: _RetryState, outgoing: Message
@@ -443,8 +449,13 @@ class Caller:
             await self.backoff(count)
 
     def record_failure(self, address: str, error: RaftallocError) -> None:
-        """Count a failed attempt and update routing."""
+        """Count a failed attempt and update routing.
+
+        Raises `Unauthenticated` if every address leads to another cluster.
+        """
         self.faults += 1
+        if isinstance(error, OtherCluster) and self._router.record_other_cluster(address):
+            raise Unauthenticated(str(error)) from error
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 AVOID_S: Final = 0.5
 AVOID_REMOVED_S: Final = 5.0
 """A removed endpoint is still tried now and then, because the cluster may be restored there."""
+OTHER_CLUSTER_S: Final = 5.0
+"""How long an address is believed to lead to another cluster."""
 ADDRESSES_MAX: Final = 32
 """Number of transports at which the oldest one to a former member is closed."""
 
@@ -62,6 +64,7 @@ class Router:
         self._closing: set[asyncio.Task[None]] = set()
         self._avoid_until: dict[str, float] = {}
         self._leaderless: set[str] = set()
+        self._other_cluster_until: dict[str, float] = {}
         self._next = 0
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
@@ -189,6 +192,13 @@ class Router:
             self.leader = ""
         if self._endpoints[self._next % len(self._endpoints)] == address:
             self._next = (self._next + 1) % len(self._endpoints)
+
+    def record_other_cluster(self, address: str) -> bool:
+        """Note that an address leads to another cluster, and return whether all of them do."""
+        now = self._now()
+        known = {each: until for each, until in self._other_cluster_until.items() if until > now}
+        self._other_cluster_until = known | {address: now + OTHER_CLUSTER_S}
+        return all(each in self._other_cluster_until for each in self.candidates)
 
     async def close(self) -> None:
         """Close every transport."""

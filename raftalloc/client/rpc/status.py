@@ -17,6 +17,7 @@ it. Errors from gRPC itself or from a proxy have only a status code:
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 import grpc
@@ -47,6 +48,10 @@ class UnknownMethod(ReplicaFailed):
     """The replica runs an older version that does not implement this RPC."""
 
 
+class OtherCluster(Unavailable):
+    """The replica belongs to another cluster than the client's certificate, but trusts its CA."""
+
+
 LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
 RULES: Final = "raftalloc-rules"
@@ -72,6 +77,11 @@ NEVER_SENT: Final = ("failed to connect", "connection refused", *DNS_FAILURES)
 
 # gRPC error text for a message that was rejected unread.
 _TOO_LARGE: Final = "received message larger than max"
+
+# Every release refuses a certificate of another cluster with this text.
+_OTHER_CLUSTER: Final = re.compile(
+    r"is for (spiffe://raftalloc/\S+); use one issued for cluster ('[^']+')"
+)
 
 # Exceptions constructed from a message alone.
 _SIMPLE_ERRORS: Final[Mapping[str, type[RaftallocError]]] = {
@@ -106,6 +116,11 @@ def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     trailing = parse_trailers(error.trailing_metadata())
     message = f"{address}: {_shorten_details(text) or code.name}"
     name = "Unauthenticated" if EXPIRED in trailing else str(trailing.get(ERROR, ""))
+    if name == "Unauthenticated" and (match := _OTHER_CLUSTER.search(text)):
+        return OtherCluster(
+            f"{address}: the replica belongs to cluster {match[2]}, but the certificate is for "
+            f"{match[1]}; correct the endpoints, or use that cluster's certificate"
+        )
     build = _ERROR_BUILDERS.get(name)
     if build is not None:
         return build(text, trailing)

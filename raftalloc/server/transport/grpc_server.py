@@ -333,6 +333,7 @@ def _explain_rejection(names: tuple[bytes, ...], cluster_id: str) -> str:
     identity = _identity(names)
     uris = [name.decode("ascii", "replace") for name in names]
     problem = f"is for {identity.uri}" if identity else explain_missing_identity(uris)
+    # Clients recognize another cluster's replica by this wording; see client/rpc/status.py.
     return f"the certificate {problem}; use one issued for cluster {cluster_id!r}"
 
 

@@ -471,7 +471,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
     if not summary.leader and refusing:
         output.print_line(
             "no leader is known",
-            note="authentication or authorization failed with some replicas",
+            note="some replicas refused the connection or its credentials",
             error=True,
         )
     elif not summary.leader:
