@@ -175,7 +175,7 @@ def test_pool_scoped_caller_cannot_move_a_node_between_pools():
         await register(client, agent_report(attributes={"pool": "secure"}))
         node = await register(client, program_report())
         assert node.attributes["pool"] == "secure"
-        await register(harness.admin, agent_report(), node_id="outside")
+        await harness.add_node("outside")
         for node_id, update in (
             ("box", agent_report(attributes={"pool": "other"})),
             ("box", operator_update(unset=["attributes.pool"])),
