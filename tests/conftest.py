@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
 from raftalloc.memory import gc_paused
-from tests.marks import LONG_VARIABLE, skip_or_fail
+from tests.marks import ALL_VARIABLE, LONG_VARIABLE, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
 from tools.support.namespaces import require as require_namespaces
 from tools.support.volumes import small_volume
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _GRPC_CLEANUP_S = 10.0
+_QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
 _SERVER_FIXTURES = {"plane", "postgres_server", "redis"}
 _CPU_BOUND_PATHS = (
@@ -64,6 +65,11 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--long"):
         os.environ[LONG_VARIABLE] = "1"
         config.option.all = True
+    if config.getoption("--all"):
+        os.environ[ALL_VARIABLE] = "1"
+    else:
+        settings.register_profile("quick", settings.default, max_examples=_QUICK_EXAMPLES)
+        settings.load_profile("quick")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -47,10 +47,10 @@ BOTTLENECKS = {
 class EagerPruningReplicas(AllReplicas):
     """The other replicas prune even small groups of buckets, which must change no decision."""
 
-    def _check_replicas(self, *args):
+    def _apply_to_replicas(self, *args):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(pruning, "GROUP_MIN", 2)
-            super()._check_replicas(*args)
+            super()._apply_to_replicas(*args)
 
 
 def releases_due(harness, now_ms):
