@@ -412,6 +412,11 @@ class Metrics:
             "TLS handshakes started on the gRPC port. Clients reuse connections, "
             "so a high rate suggests unauthenticated traffic.",
         )
+        self._stalled = self._counter(
+            "raftalloc_leader_stall_seconds",
+            "Time in which this replica led but could not serve, beyond 250 ms for each stall. "
+            "The causes are a pause, a slow disk, a long operation and a lack of CPU.",
+        )
         self._shed = self._counter(
             "raftalloc_calls_shed",
             "Calls shed under overload. A batch counts once. The priority `essential` covers "
@@ -568,6 +573,11 @@ class Metrics:
         counter.inc()
         if seconds is not None:  # The length of a long poll is not latency.
             latency.observe(seconds)
+
+    @_guarded
+    def record_stall(self, seconds: float) -> None:
+        """Count time in which this leader could not serve."""
+        self._stalled.inc(seconds)
 
     @_guarded
     def record_shed(self, priority: str) -> None:

@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 
+import aiohttp
 import pytest
 
 from raftalloc.cli.local_cluster import LocalCluster
@@ -50,6 +52,13 @@ async def pause(cluster):
             cluster.signal(name, signal.SIGCONT)
 
 
+async def stalled_seconds(cluster):
+    url = f"http://{cluster.config.replica('n1').http}/metrics"
+    async with aiohttp.request("GET", url) as response:
+        text = await response.text()
+    return float(re.search(r"^raftalloc_leader_stall_seconds_total (.+)", text, re.MULTILINE)[1])
+
+
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_pause_ends_only_the_lease_of_a_killed_holder(tmp_path, run, replicas):
     async def check(cluster, client, events, stack):
@@ -72,6 +81,8 @@ def test_pause_ends_only_the_lease_of_a_killed_holder(tmp_path, run, replicas):
         assert "LEASE_EXPIRED" in ended.detail_json
         granted = await anext(events)
         assert (granted.type, granted.agent_id) == ("Granted", "waiter")
+        if replicas == 1:  # Three replicas may hold an election instead.
+            assert await stalled_seconds(cluster) >= PAUSE_S - 1
         for process in (holder, waiter):
             process.stdin.close()
             assert await asyncio.to_thread(process.wait) == 0

@@ -184,6 +184,7 @@ class ComponentBuilder(BuildContext):
         if self.credentials is not None:
             self.credentials.revoked = engine.revoked_certificates
         cluster_clock = ClusterClock(self.ports.clock, self.replica_id)
+        cluster_clock.outages.on_stall = self.metrics.record_stall
         quarantine = Quarantine(self.ports.disk, directory.path)
         gossip = self._build_gossip(directory, engine, quarantine, cluster_clock)
         verifier = SnapshotVerifier(detector=gossip.digests, engine=engine, clock=self.ports.clock)

@@ -13,6 +13,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.ports import Clock
 
 LATENCY_SECONDS: Final = 0.25
@@ -29,6 +31,7 @@ class OutageMeter:
     """The stalls of this replica's current leadership."""
 
     def __init__(self, clock: Clock) -> None:
+        self.on_stall: Callable[[float], None] = lambda _seconds: None
         self._clock = clock
         self._marked_at: float | None = None
         self._stalled_at = 0.0
@@ -76,6 +79,7 @@ class OutageMeter:
             return
         self._stalled_at = now
         self._total_seconds += stall
+        self.on_stall(stall)
         if stall >= LONG_STALL_SECONDS:
             self._long_seconds += stall
         else:

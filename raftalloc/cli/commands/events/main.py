@@ -57,7 +57,7 @@ EVENT_LABELS = {
     "Answered": "result saved for retries",
     "BudgetReached": "budget threshold reached",
     "KindDefined": "resource kind added",
-    "LeaderTook": "new leader",
+    "LeaderTook": "leader began or resumed serving",
     "PastReset": "historical usage reset",
     "PromiseDropped": "planned start cancelled",
     "Promised": "start planned",
