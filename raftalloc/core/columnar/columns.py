@@ -26,6 +26,9 @@ from numpy.typing import NDArray
 from raftalloc.core.columnar.jit import JitLoop
 
 Column = NDArray[np.int64]
+"""An int64 array, usually of shape (n,)."""
+Mask = NDArray[np.bool_]
+"""A boolean array, usually of shape (n,)."""
 Numbers = Sequence[int] | Column
 
 assert sys.byteorder == "little", (

@@ -5,9 +5,11 @@ kernel. Until then each runs interpreted, or uses an equivalent fallback if inte
 too slow or overflow.
 
 The compiled signature comes from the annotation text, so parameters must use the type names listed
-in `JitLoop.compile` or have a sample value. Bounds checks are on because some loops read untrusted
-input. A loop must not allocate arrays, or call into other modules: numba's cache tracks only one
-source file.
+in `JitLoop.compile` or have a sample value. In a loop, a `Column` is read-only with any stride, a `Mask`
+is writable and contiguous, and both have the shape (n,).
+
+Bounds checks are on because some loops read untrusted input. A loop must not allocate arrays, or call
+into other modules: numba's cache tracks only one source file.
 """
 
 from __future__ import annotations
@@ -18,15 +20,12 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-Column = NDArray[np.int64]
-"""Read-only, shape (n,), any stride."""
 OutputColumn = NDArray[np.int64]
 """Writable and contiguous, shape (n,)."""
 Slots = NDArray[Any]
 """Contiguous int32, shape (n,)."""
-Mask = NDArray[np.bool_]
 Octets = NDArray[np.uint8]
-"""Writable and contiguous, shape (n,). The same holds for `Mask`."""
+"""Writable and contiguous, shape (n,)."""
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

@@ -10,7 +10,8 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.jit import Column, JitLoop, Octets, OutputColumn
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.jit import JitLoop, Octets, OutputColumn
 
 BYTES_MAX: Final = 10
 """Maximum encoded size of one value."""

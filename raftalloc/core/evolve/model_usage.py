@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.quota.model_usage import allocation_models, has_gpus, undrawn_models
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 

@@ -19,10 +19,10 @@ from heapq import heapify, heappop, heappush
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
 from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.quotas.shares import (
     ZERO_SHARE,

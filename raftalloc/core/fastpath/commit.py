@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, broadcast, is_broadcast
+from raftalloc.core.columnar.columns import Column, Mask, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
@@ -27,7 +27,6 @@ from raftalloc.core.model.events import RELEASED, Ended, Granted
 from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.jit import JitLoop, OutputColumn
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import (
@@ -28,7 +28,6 @@ from raftalloc.core.encoding.fingerprints import fingerprints, hash_strings
 from raftalloc.core.fastpath.forms import FORM_FIELDS, Forms, find_forms
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.commands import Allocate, Release, Renew
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]

@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, broadcast
+from raftalloc.core.columnar.columns import Column, Mask, broadcast
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import MixedRecords, map_string_indices
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
@@ -23,7 +23,6 @@ from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
 from raftalloc.core.placement.at_risk import watched_rows
 from raftalloc.core.quota.model_usage import has_gpus
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 _ENDED: Final = EVENTS.type_ids[Ended]

@@ -18,7 +18,7 @@ from raftalloc.core.state.allocations.table import AllocationTable
 from raftalloc.core.state.fleet.node_search import NodeArrays
 from raftalloc.core.state.reservations.spare_capacity import SpareArrays
 
-Mask = Any
+KernelMask = Any
 """Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""
 
 
@@ -35,7 +35,7 @@ class KernelInput(NamedTuple):
     Grant i owns the parts `starts[i]:starts[i + 1]` of `kinds` and `amounts`.
     """
 
-    is_release: Mask
+    is_release: KernelMask
     allocation_ids: Column
     tokens: Column
     agents: Column
@@ -222,11 +222,11 @@ class PlannedNodes(NamedTuple):
     """
 
     nodes: Column
-    behind: Mask
-    only_claims: Mask
+    behind: KernelMask
+    only_claims: KernelMask
     first_start: Column
     starts: Column
-    is_claim: Mask
+    is_claim: KernelMask
     spare: Column
     spare_devices: Column
 
@@ -247,8 +247,8 @@ class Needs(NamedTuple):
     amounts: Column
     members: Column
     filters: Column
-    allowed: Mask
-    is_committed: Mask
+    allowed: KernelMask
+    is_committed: KernelMask
 
 
 class QueueGuard(NamedTuple):
@@ -262,9 +262,9 @@ class QueueGuard(NamedTuple):
         stop_timed_grants: Stop at any grant with an end time.
     """
 
-    no_grant: Mask
-    no_release: Mask
-    blocking_quotas: Mask
+    no_grant: KernelMask
+    no_release: KernelMask
+    blocking_quotas: KernelMask
     needs: Needs
     stop_timed_grants: bool
     planned: PlannedNodes

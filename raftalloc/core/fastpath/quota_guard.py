@@ -25,7 +25,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.evolve import quotas
 from raftalloc.core.fastpath.commit import Run
@@ -34,7 +34,6 @@ from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.spending import has_tallies
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State

@@ -5,11 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.quota_guard import is_under
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

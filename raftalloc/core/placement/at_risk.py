@@ -13,10 +13,10 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import NODE
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

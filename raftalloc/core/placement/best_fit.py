@@ -18,7 +18,8 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.jit import Column, Octets
+from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.columnar.jit import Octets
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.model.quantities import GPU, KINDS_MAX, NODE
 from raftalloc.core.placement.demand import Demand
@@ -26,7 +27,6 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import spare_table
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.spare_capacity import NO_SPARE

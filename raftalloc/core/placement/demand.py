@@ -7,11 +7,11 @@ from functools import cached_property
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import BEST_FIT, FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, NODE, Vector
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)

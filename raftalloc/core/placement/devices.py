@@ -15,10 +15,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.state.allocations.table import unpack_devices
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.fleet.node_search import pick_devices
 
 INFEASIBLE = 1 << 40

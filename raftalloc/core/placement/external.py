@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import (
     CORDONED,
@@ -21,8 +22,6 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
 )
 from raftalloc.core.placement.timeline import capacity_profile
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

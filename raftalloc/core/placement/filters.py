@@ -14,6 +14,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import COUNT_MAX
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
@@ -22,8 +23,6 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import members_after_scaling, usable_providers
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 UNLIMITED_MEMBERS = 1 << 40

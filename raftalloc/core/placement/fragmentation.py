@@ -33,14 +33,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.allocations.demand_mix import SHAPES_MAX
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 FREQUENCY_BITS = 20

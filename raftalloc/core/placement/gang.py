@@ -21,6 +21,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.placement_spec import (
     GANG_ANY,
     GANG_PACK,
@@ -32,8 +33,6 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

@@ -27,14 +27,13 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import Devices, choose_devices
 from raftalloc.core.placement.fragmentation import least_fragmenting_device
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import TimePoint, booked_profile, spare_table, time_points
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State

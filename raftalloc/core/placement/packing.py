@@ -13,11 +13,11 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.pools import PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import members_per_template
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

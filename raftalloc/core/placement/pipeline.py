@@ -19,6 +19,7 @@ the first, and other policies the one with the least.
 from __future__ import annotations
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
 from raftalloc.core.placement.best_fit import avoids_gpu_nodes, best_fit_node, gpu_nodes
 from raftalloc.core.placement.demand import Demand
@@ -34,7 +35,6 @@ from raftalloc.core.placement.lookahead import (
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 __all__ = ["choose_node", "fit_for_duration", "free_until", "place"]

@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import ReservationMade
@@ -22,8 +23,7 @@ from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import chosen_providers
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column, exact_sum
+from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _MEMBERS_MAX: Final = 1 << 32

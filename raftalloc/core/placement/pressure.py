@@ -9,9 +9,9 @@ and a resize there may only shrink.
 
 from __future__ import annotations
 
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import BEST_FIT, Reserve
 from raftalloc.core.model.events import CORDONED, ReservationDefined, ReservationMade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
@@ -25,8 +26,7 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
 from raftalloc.core.quota.model_usage import charged_columns
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column, weighted_score
+from raftalloc.core.state.fleet.matrix import weighted_score
 from raftalloc.core.state.reservations.bookings import BookingColumns
 from raftalloc.core.state.root import State
 

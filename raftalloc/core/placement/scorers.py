@@ -25,6 +25,7 @@ from functools import reduce
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import (
     BALANCED,
     BEST_FIT,
@@ -39,8 +40,6 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, LEVEL_BITS, fragmentation_delta
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.stranding import SHARE_BITS, stranding_delta
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 Scorer = Callable[[State, FreeCapacity, Demand, Column], Column]

@@ -17,10 +17,10 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 

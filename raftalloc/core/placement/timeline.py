@@ -34,8 +34,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.state.allocations.table import Part
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import (
     FOREVER_MS,

@@ -21,6 +21,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.placement_spec import (
     Affinity,
     Label,
@@ -31,8 +32,6 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import count_by_node, rows_with_label
 from raftalloc.core.placement.pools import awaits_new_domain, node_templates
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

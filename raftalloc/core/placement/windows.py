@@ -25,6 +25,7 @@ from typing import NamedTuple
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import suits_whole
@@ -35,8 +36,6 @@ from raftalloc.core.placement.timeline import (
     release_times,
     releases_of,
 )
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tree import NO_LIMIT
 from raftalloc.core.state.reservations.bookings import FOREVER_MS, accumulate
 from raftalloc.core.state.root import State

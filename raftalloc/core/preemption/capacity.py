@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import GANG_ANY, GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.quantities import GPU
@@ -38,8 +39,7 @@ from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.preemption.holdings import Holdings, add_device_units
 from raftalloc.core.state.allocations.table import Part
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column, score_rows
+from raftalloc.core.state.fleet.matrix import score_rows
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

@@ -19,6 +19,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
@@ -26,8 +27,6 @@ from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
 from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.allocations.table import ColumnName
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 _EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")

@@ -15,6 +15,7 @@ from functools import cache, partial
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare.borrowers import BorrowingOverlay
 from raftalloc.core.preemption.capacity import Target
 from raftalloc.core.preemption.eligibility import column, holders_of
@@ -23,7 +24,6 @@ from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.quota.model_usage import Parts
 from raftalloc.core.scheduler.capacity_waits.replacements import Replacement
 from raftalloc.core.scheduler.feasibility import build_charge
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
 

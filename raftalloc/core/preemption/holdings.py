@@ -10,9 +10,9 @@ from functools import cached_property
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import column
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

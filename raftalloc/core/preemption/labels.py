@@ -16,6 +16,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
@@ -23,8 +24,6 @@ from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.preemption.capacity import Target, victims_of
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.feasibility import effective_spec
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant
 from raftalloc.core.state.root import State

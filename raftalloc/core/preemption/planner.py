@@ -35,6 +35,7 @@ from functools import partial
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import Placement
@@ -53,8 +54,6 @@ from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import known_choices
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare.borrowers import (
     BorrowerHeap,
     BorrowingOverlay,
@@ -46,7 +47,6 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
 from raftalloc.core.quota.model_usage import Parts, charged_parts
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.shares import SharePath, compare_share_paths
 from raftalloc.core.state.root import State
 

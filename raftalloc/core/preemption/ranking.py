@@ -20,11 +20,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.preemption.eligibility import column, grades
 from raftalloc.core.preemption.holdings import Holdings
 from raftalloc.core.preemption.trial import Trial
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 
 _CHUNK = 256
 """Nodes filtered at a time. A search usually stops after the first few."""

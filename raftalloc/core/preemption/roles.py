@@ -16,13 +16,14 @@ from contextlib import contextmanager
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import max_members_when_empty
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.roles import ORDERS_MAX, place_roles
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
 from raftalloc.core.preemption.selection import Selection
-from raftalloc.core.state.fleet.matrix import Column, score_rows
+from raftalloc.core.state.fleet.matrix import score_rows
 from raftalloc.core.state.root import State
 
 

@@ -40,6 +40,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.grades import GRADE_MAX
 from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.placement.pipeline import choose_node
@@ -51,8 +52,6 @@ from raftalloc.core.preemption.ranking import NodeRanking
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.preemption.victims import EXACT_MAX, Cost, VictimSearch, needs_all
 from raftalloc.core.quota.model_usage import charged_parts
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared per member. More members or claims lower it, to bound the work."""

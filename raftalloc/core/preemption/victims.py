@@ -24,11 +24,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import Devices, choose_devices, fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.preemption.eligibility import grades
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 EXACT_MAX = 10

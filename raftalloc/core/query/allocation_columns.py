@@ -16,12 +16,11 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column, bounds, broadcast
+from raftalloc.core.columnar.columns import Column, Mask, bounds, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_bounded, distinct_rows
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Allocation
 from raftalloc.core.state.allocations.indexes import decode_labels
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.locations import LOCATION_COLUMNS, Location
 from raftalloc.core.state.root import State
 

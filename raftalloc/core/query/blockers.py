@@ -21,6 +21,7 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import GPU
@@ -61,8 +62,6 @@ from raftalloc.core.scheduler.feasibility import (
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.rejections import find_throttled_node
 from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.fleet.node_load import resume_level
 from raftalloc.core.state.root import State
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
@@ -28,7 +29,6 @@ from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_moving_request,
     build_replacement_request,
 )
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 ELSEWHERE: Final = "ELSEWHERE"

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import POLICY_NAMES
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import Vector
@@ -15,7 +16,6 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.scorers import score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
 from raftalloc.core.scheduler.feasibility import request_options
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 

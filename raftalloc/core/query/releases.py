@@ -7,6 +7,7 @@ from bisect import bisect_left
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.records import ADD, FREE, Change
 from raftalloc.core.placement.demand import Demand
@@ -15,7 +16,6 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import min_free_during, releases_of
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 

@@ -14,6 +14,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import records
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.model.quantities import NODE
@@ -29,8 +30,6 @@ from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT

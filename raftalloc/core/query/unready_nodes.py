@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import ALL_NODES, Reserve
 from raftalloc.core.model.events import CORDONED, DRAINING, Queued
 from raftalloc.core.model.node_layers import CORDON_ATTRIBUTE
@@ -17,7 +18,6 @@ from raftalloc.core.placement.gang import members_per_node
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.reservations import compile_reserved, suits_whole, window_capacity
 from raftalloc.core.scheduler.feasibility import end_time_ms, known_options
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 

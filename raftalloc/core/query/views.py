@@ -13,7 +13,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.access.tenant_view import TenantView
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import drf, hierarchy
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, SECOND_MS, WORKFLOWS_LISTED_MAX
@@ -33,7 +33,6 @@ from raftalloc.core.query.allocation_columns import AllocationBatch, read_alloca
 from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.quota.spending import held_for_calls
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.queue import pending as state_queue

@@ -16,9 +16,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import CAPACITY, NO_DURATION, UNKNOWN, SlotMask
 from raftalloc.core.state.root import State
 

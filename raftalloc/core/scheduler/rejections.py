@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
@@ -29,8 +30,7 @@ from raftalloc.core.placement.pools import (
 )
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column, exact_sum
+from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import State
 
 

@@ -21,12 +21,11 @@ from typing import NamedTuple
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
 from raftalloc.core.placement import timeline
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

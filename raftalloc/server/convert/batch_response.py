@@ -55,10 +55,9 @@ from raftalloc.server.status import ERROR, error_details, error_to_status, rejec
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.columnar.columns import Column, Mask
     from raftalloc.core.model.records import Outcome, PendingRequestView
     from raftalloc.core.query.allocation_columns import Listing
-    from raftalloc.core.state.fleet.inventory import Mask
     from raftalloc.core.state.root import State
     from raftalloc.service.leader.proposer import ProposalResult
 

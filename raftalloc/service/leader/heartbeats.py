@@ -43,9 +43,9 @@ from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION, exceeded_thre
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Node
-    from raftalloc.core.state.fleet.matrix import Column
     from raftalloc.core.state.root import State
 
 _PAGE_SIZE: Final = 1000

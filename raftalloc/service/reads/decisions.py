@@ -46,10 +46,10 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftalloc.core.columnar.columns import Mask
     from raftalloc.core.model.commands import Command, CommandEnvelope
     from raftalloc.core.model.events import Event
     from raftalloc.core.model.records import Allocation
-    from raftalloc.core.state.fleet.inventory import Mask
     from raftalloc.core.state.root import State
 
 DECISION_EVENTS: Final = (Granted, Queued, Refused, Preempting, Migrating)

@@ -60,8 +60,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.analytics.run_times import Floats, RecentWork
+    from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.state.fleet.matrix import Column
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.whatif import StepResult
 

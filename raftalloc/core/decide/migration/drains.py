@@ -16,6 +16,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.decide.migration.moves import (
     check_allocation,
     has_strict_layout,
@@ -46,7 +47,6 @@ from raftalloc.core.scheduler.feasibility import (
     end_time_ms,
 )
 from raftalloc.core.state.allocations.table import ColumnName
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
 

@@ -23,6 +23,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate
@@ -69,7 +70,6 @@ from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     check_replacement,
     is_left_behind,
 )
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.queue import buckets
 from raftalloc.core.state.root import State
 

@@ -16,6 +16,7 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.waits import CapacityAwaited
@@ -29,8 +30,6 @@ from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
 from raftalloc.core.scheduler.capacity_waits.replacements import Replacement, build_moving_request
 from raftalloc.core.scheduler.feasibility import compile_pending, end_time_ms
 from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State

@@ -21,6 +21,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.decide.migration.drains import MOVES_MAX
 from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
 from raftalloc.core.decide.reservations.relocation import move_to_fixed_node
@@ -35,7 +36,6 @@ from raftalloc.core.preemption.eligibility import column, is_row_preemptible
 from raftalloc.core.scheduler.capacity_waits.replacements import build_replacement_request
 from raftalloc.core.scheduler.feasibility import compile_pending, end_time_ms
 from raftalloc.core.scheduler.pools.sizes import PoolSize
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 NODES_TRIED: Final = 8

@@ -28,6 +28,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.decide.reservations.relocation import (
     move_to_smaller_node,
     place_resources,
@@ -53,7 +54,6 @@ from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State

@@ -13,6 +13,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import (
     AWAITING_CAPACITY,
     ReservationMoved,
@@ -32,8 +33,6 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.model_choices import model_choices, placed_models
 from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.reservations.table import Reservation

@@ -14,11 +14,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare.borrowers import BorrowingOverlay, TreePath, common_prefix_length
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import in_victim_order
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

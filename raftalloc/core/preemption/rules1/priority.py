@@ -31,6 +31,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
@@ -47,8 +48,7 @@ from raftalloc.core.scheduler.feasibility import (
     quota_blocker,
     try_start,
 )
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column, weighted_score
+from raftalloc.core.state.fleet.matrix import weighted_score
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 256

@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare.borrowers import (
     BorrowerHeap,
     BorrowingOverlay,
@@ -63,8 +64,6 @@ from raftalloc.core.scheduler.feasibility import (
     known_options,
     try_start,
 )
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 64

@@ -13,6 +13,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.demand import Demand
@@ -20,7 +21,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet.matrix import Column, score_rows
+from raftalloc.core.state.fleet.matrix import score_rows
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

@@ -19,11 +19,11 @@ from functools import partial
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
 from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns, undrawn_models
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import Agent

@@ -37,6 +37,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import BEST_FIT, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
@@ -68,7 +69,6 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.queue.plans import PlanKind
 from raftalloc.core.state.root import State

@@ -27,6 +27,7 @@ from functools import cache
 from typing import Final
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
@@ -35,7 +36,6 @@ from raftalloc.core.placement.reservations import placement_ids
 from raftalloc.core.placement.timeline import release_times
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.order.ranking import outranks_wait
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.plans import PlannedStart, kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.templates import Template

@@ -25,13 +25,13 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import FIFO, LOW
 from raftalloc.core.model.events import Aged
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.start_search import is_plannable_if_overdue
 from raftalloc.core.scheduler.order import overtaking, ranking
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.overdue_use import METERED_INTERVALS, SHARE_MAX, WHOLE
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.root import State

@@ -26,6 +26,7 @@ from itertools import islice
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
@@ -33,7 +34,6 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.feasibility import compile_pending, options_within_quota
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.order.ranking import is_overdue
-from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart

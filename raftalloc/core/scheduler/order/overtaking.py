@@ -10,6 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.scheduler.feasibility import (
     known_options,
@@ -18,8 +19,6 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
 )
 from raftalloc.core.scheduler.order.overdue import usable_nodes
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
 

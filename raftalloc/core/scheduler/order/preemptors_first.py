@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import could_evict
@@ -27,7 +28,6 @@ from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.turn import Turn
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart

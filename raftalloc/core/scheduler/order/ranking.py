@@ -39,12 +39,11 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model.commands import CRITICAL, FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import KINDS_MAX
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.quotas.shares import compare_share_paths

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import COUNT_MAX
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import node_templates
 from raftalloc.core.scheduler.pools.nodes import NodeCensus
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 Shares = tuple[tuple[Column, int], ...]

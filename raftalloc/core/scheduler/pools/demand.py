@@ -30,6 +30,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import (
@@ -67,8 +68,6 @@ from raftalloc.core.scheduler.pools.batch import Batch
 from raftalloc.core.scheduler.pools.nodes import NodeCensus
 from raftalloc.core.scheduler.pools.spread import DomainBalancer, balancing_rule
 from raftalloc.core.scheduler.pools.turnover import Turnover
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
 

@@ -16,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.pools import ORDERED, PoolSet
 from raftalloc.core.placement.pools import (
@@ -25,8 +26,6 @@ from raftalloc.core.placement.pools import (
     template_attributes,
 )
 from raftalloc.core.scheduler.pools.ranking import PoolRanking
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 

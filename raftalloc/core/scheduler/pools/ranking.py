@@ -16,13 +16,12 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.pools import PoolSet
 from raftalloc.core.model.pricing import price_class
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import node_templates
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

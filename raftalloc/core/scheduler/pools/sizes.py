@@ -21,6 +21,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.placement.packing import TemplatePacker
 from raftalloc.core.placement.pools import node_templates
@@ -28,7 +29,6 @@ from raftalloc.core.scheduler.pools.batch import Batch
 from raftalloc.core.scheduler.pools.demand import PendingDemand
 from raftalloc.core.scheduler.pools.nodes import NodeCensus
 from raftalloc.core.scheduler.reservations.booking.search import missing_nodes
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 USED_POOLS_TRIED: Final = 4

@@ -25,6 +25,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.placement_spec import PlacementSpec, Spread
 from raftalloc.core.placement.demand import Demand
@@ -36,8 +37,6 @@ from raftalloc.core.placement.pools import node_templates
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.pools.batch import Batch, Shares
 from raftalloc.core.scheduler.pools.nodes import NodeCensus
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

@@ -31,9 +31,8 @@ from operator import itemgetter
 from typing import Literal, get_args
 
 import numpy as np
-from numpy.typing import NDArray
 
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.deadline_index import DeadlineIndex
 from raftalloc.core.columnar.hash_index import HashIndex
 from raftalloc.core.columnar.table import Table
@@ -41,7 +40,6 @@ from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.state.allocations.indexes import SupplierIndex
 from raftalloc.core.state.tombstones import Tombstones
 
-Mask = NDArray[np.bool_]
 Part = tuple[int, int, int]
 """One resource of an allocation: (kind column, amount, supplier row)."""
 

@@ -22,9 +22,9 @@ from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
@@ -34,12 +34,11 @@ from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
 from raftalloc.core.state.fleet.locations import LocationCache
-from raftalloc.core.state.fleet.matrix import Column, Matrix, exact_sum
+from raftalloc.core.state.fleet.matrix import Matrix, exact_sum
 from raftalloc.core.state.fleet.node_filters import NodeFilters
 from raftalloc.core.state.fleet.node_index import NodeIndex
 from raftalloc.core.state.fleet.node_load import LoadReports
 
-Mask = NDArray[np.bool_]
 _DEVICES_MIN = 8
 _MASKS_MAX = 512
 """Size at which each mask cache is cleared."""

@@ -14,10 +14,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import numpy as np
-from numpy.typing import NDArray
 
-Column = NDArray[np.int64]
-"""An int64 array of any shape."""
+from raftalloc.core.columnar.columns import Column
 
 WEIGHT_UNIT = 1 << 48
 """A kind's weight is `WEIGHT_UNIT // fleet capacity`. The whole fleet then scores 2^48 per kind,

@@ -15,7 +15,8 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.jit import Column, Octets
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.jit import Octets
 
 FILTERS_MAX: Final = 128
 

@@ -26,8 +26,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.jit import Mask
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.state.fleet.matrix import Matrix
 from raftalloc.core.state.fleet.node_search import NodeArrays, NodeDemand, has_devices

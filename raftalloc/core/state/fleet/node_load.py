@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import NodeMeasured, QueueSet
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.allocations.table import unpack_devices
-from raftalloc.core.state.fleet.matrix import Column
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

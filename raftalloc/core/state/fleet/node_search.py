@@ -19,8 +19,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.hash_index import IntBuffer
-from raftalloc.core.columnar.jit import Column, JitLoop, Mask, Octets
+from raftalloc.core.columnar.jit import JitLoop, Octets
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.spare_capacity import NO_SPARE, SpareArrays

@@ -25,16 +25,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
-from numpy.typing import NDArray
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.strings import StringPool
 
 BucketKey = tuple[object, ...]
-SlotMask = NDArray[np.bool_]
+SlotMask = Mask
+"""A mask over the bucket slots."""
 
 # The status of a slot.
 EMPTY = 0

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.columnar.columns import Column
 
 
 class OrderFields(NamedTuple):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import Reserve
 from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.rejections import Rejection
@@ -18,7 +19,6 @@ from raftalloc.core.placement.reservations import agent_usage_of, charged_at
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.reservations.bookings import BookingColumns, join_bookings, peak_amount
 from raftalloc.core.state.root import State

@@ -33,6 +33,7 @@ from functools import cache, cached_property, partial
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import ALL_NODES, Reserve
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
@@ -67,8 +68,6 @@ from raftalloc.core.scheduler.rejections import (
 from raftalloc.core.scheduler.reservations.booking.plans_ahead import PlansAhead
 from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
 from raftalloc.core.scheduler.reservations.booking.series import LaterOccurrences
-from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tree import NO_LIMIT
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import RESERVATIONS_MAX, Reservation

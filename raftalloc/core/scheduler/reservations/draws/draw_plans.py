@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.gpu_models import requested_kind
@@ -32,7 +33,6 @@ from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.draws import from_reservation
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.reservations.table import Group, Reservation

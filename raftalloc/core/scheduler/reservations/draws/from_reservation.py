@@ -49,6 +49,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, FIRST_FIT
 from raftalloc.core.model.events import AWAITING_CAPACITY, Queued
@@ -63,7 +64,6 @@ from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.reservations.table import SERVING_STATES, Group, Reservation
 from raftalloc.core.state.root import State

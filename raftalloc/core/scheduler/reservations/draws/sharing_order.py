@@ -26,10 +26,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.reservations.table import Group
