@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+
+Error = TypeVar("Error", bound=BaseException)
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 _TRIM_THRESHOLD_BYTES: Final = 64 << 20
 _MMAP_THRESHOLD_BYTES: Final = 32 << 20
+_TRIM_GROWTH_BYTES: Final = 4 << 20
 _MADV_DONTNEED: Final = 4
 _YOUNG_THRESHOLDS: Final = 10_000, 2
 _NEVER: Final = 2**31 - 1
@@ -24,14 +30,60 @@ def keep_freed_memory() -> bool:
 
     Decisions allocate temporary arrays of 100 KB or more. By default, glibc uses mmap for large
     blocks and trims the heap at 128 KiB (mallopt(3)), so every decision would incur page faults.
+    All threads share one arena. Otherwise each would retain that much, out of `HeapTrimmer`'s reach.
 
     Returns whether the C library accepted the settings, which are specific to glibc.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
+    mallopt(_M_ARENA_MAX, 1)
     trim_set = mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
     return bool(trim_set and mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES))
+
+
+class HeapTrimmer:
+    """Returns the memory that malloc retains to the system, once a burst of work is over."""
+
+    def __init__(self) -> None:
+        self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+        self._trimmed_bytes = 0
+        self._cpu_seconds = time.thread_time()
+
+    def poll(self, seconds: float) -> None:
+        """Trim if the process has grown, and this thread was mostly idle for the last `seconds`."""
+        previous, self._cpu_seconds = self._cpu_seconds, time.thread_time()
+        is_busy = self._cpu_seconds - previous > seconds / 10
+        if self._malloc_trim is None or is_busy:
+            return
+        if _resident_bytes() > self._trimmed_bytes + _TRIM_GROWTH_BYTES:
+            gc.collect(1)  # Young cycles may hold large buffers, which the thresholds do not count.
+            self._malloc_trim(0)
+            self._trimmed_bytes = _resident_bytes()
+        else:
+            self._trimmed_bytes = min(self._trimmed_bytes, _resident_bytes())
+
+
+def _resident_bytes() -> int:
+    """Return the resident size of this process, or 0 if it is unknown."""
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return 0
+
+
+def drop_tracebacks(error: Error) -> Error:
+    """Remove the tracebacks of an exception and its causes, and return it.
+
+    A traceback keeps the variables of its frames, such as a request. If one of them leads back to the
+    exception, only a collection frees them, and collections are paced by objects and not by bytes.
+    """
+    chain: list[BaseException] = [error]
+    for each in chain:
+        each.__traceback__ = None
+        causes = {each.__cause__, each.__context__}
+        chain += [cause for cause in causes if cause is not None and cause not in chain]
+    return error
 
 
 def pace_garbage_collection() -> None:

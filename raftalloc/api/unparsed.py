@@ -78,8 +78,18 @@ def as_type(message_type: type[_Message], message: Message) -> _Message:
     )
 
 
+def split_fields(descriptor: Descriptor, data: bytes) -> Any:
+    """Parse only the top level of a message, leaving each item as bytes. Raises `DecodeError`."""
+    return _build_unparsed_type(descriptor).FromString(data)
+
+
+def build_collecting_type(descriptor: Descriptor, *names: str) -> Any:
+    """Build a type that collects the values of some fields from concatenated messages."""
+    return _build_unparsed_type(descriptor, *names, repeats_scalars=True)
+
+
 @cache
-def _build_unparsed_type(descriptor: Descriptor, *only: str) -> Any:
+def _build_unparsed_type(descriptor: Descriptor, *only: str, repeats_scalars: bool = False) -> Any:
     """Build a same-named message type whose repeated and nested fields are `repeated bytes`.
 
     Scalar fields keep their values. A packed column becomes one item per chunk sent; an unpacked
@@ -101,6 +111,8 @@ def _build_unparsed_type(descriptor: Descriptor, *only: str) -> Any:
                 field.label = _Field.LABEL_REPEATED
             elif original.enum_type is not None:
                 field.type = _Field.TYPE_INT32
+            if repeats_scalars:
+                field.label = _Field.LABEL_REPEATED
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(file.SerializeToString())
     return message_factory.GetMessageClass(pool.FindMessageTypeByName(descriptor.full_name))

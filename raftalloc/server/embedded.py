@@ -23,6 +23,7 @@ from raftalloc.client.model.setup import ConfigChange
 from raftalloc.config import Config, embedded_config
 from raftalloc.config.options import SECTIONS, Storage
 from raftalloc.errors import ConfigError, OutcomeUnknown, RaftallocError, ReplicaFailed
+from raftalloc.memory import drop_tracebacks
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.rpc import Call
 from raftalloc.server.setup.plan import Plan
@@ -232,8 +233,10 @@ def _log_fatal(error: BaseException) -> None:
 
 def _raise_transport_error(rpc: Rpc, error: Exception) -> NoReturn:
     """Raise any exception as one that a `Transport` may raise."""
-    if isinstance(error, RaftallocError):
+    if isinstance(error, ReplicaFailed):
         raise error
+    if isinstance(error, RaftallocError):
+        raise drop_tracebacks(error)
     if isinstance(error, TimeoutError):
-        raise OutcomeUnknown(f"{rpc.name}: deadline exceeded") from error
+        raise OutcomeUnknown(f"{rpc.name}: deadline exceeded") from drop_tracebacks(error)
     raise ReplicaFailed(f"{rpc.name}: internal error: {error}") from error

@@ -30,7 +30,7 @@ import uvloop
 from raftalloc.config import load_config
 from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
-from raftalloc.memory import keep_freed_memory, pace_garbage_collection, refreeze_gc
+from raftalloc.memory import HeapTrimmer, keep_freed_memory, pace_garbage_collection, refreeze_gc
 from raftalloc.server.stop_signals import StopSignals
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
 from raftalloc.server.transport.eviction import Evictor
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftalloc.config import Config, Replica
+    from raftalloc.ports import Clock
     from raftalloc.server.wiring.context import Ports
     from raftalloc.server.wiring.replica import RunningReplica
 
@@ -60,6 +61,7 @@ _NOT_READY_POLL_SECONDS: Final = 0.1
 _SERVING_POLL_SECONDS: Final = 0.5
 """Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
 _TRANSFER_TIMEOUT_SECONDS: Final = 1.5
+_TRIM_POLL_SECONDS: Final = 0.5
 _DNS_RETRY_SECONDS: Final = 2.0
 _EPILOG: Final = f"""\
 exit codes:
@@ -152,6 +154,7 @@ async def serve(
         asyncio.create_task(watch_credentials(running.credentials, ports.clock)),
         asyncio.create_task(running.leader_probe.run(ports.clock)),
         asyncio.create_task(watch_connections(connections_max, ports.clock)),
+        asyncio.create_task(_trim_heap(ports.clock)),
     ]
     try:
         await _listen(config, replica, grpc_server, http_server)
@@ -165,6 +168,13 @@ async def serve(
         for watcher in watchers:
             watcher.cancel()
         await _shut_down(config, running, grpc_server, http_server)
+
+
+async def _trim_heap(clock: Clock) -> None:
+    trimmer = HeapTrimmer()
+    while True:
+        await clock.sleep(_TRIM_POLL_SECONDS)
+        trimmer.poll(_TRIM_POLL_SECONDS)
 
 
 async def _wait_for_dns(config: Config, replica: Replica, stop: asyncio.Event) -> bool:

@@ -37,6 +37,7 @@ from raftalloc.core.access.authority import UNRESTRICTED, Authority
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.errors import InvalidRequest
+from raftalloc.server import item_counts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.core.state.root import State
+    from raftalloc.errors import Overloaded
 
 HOP: Final = "raftalloc-hop"
 """Request metadata: marks a forwarded call, which must not be forwarded again."""
@@ -124,6 +126,7 @@ class Call:
         authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
         scope: The part of the cluster that the response may reveal.
         delay_seconds: How long a background call may wait for others.
+        refusal: Set for a retry that a limit has refused. Only stored outcomes may answer it.
     """
 
     principal: str = DEFAULT_PRINCIPAL
@@ -140,6 +143,7 @@ class Call:
     authority: Authority = UNRESTRICTED
     scope: Scope = CLUSTER_WIDE
     delay_seconds: float = 0
+    refusal: Overloaded | None = None
 
     def view(self, state: State) -> TenantView | None:
         """Return the caller's view of a state, or None if it may see everything."""
@@ -178,9 +182,18 @@ class Rpc:
     handler: Callable[[Any, Call], Any]
 
 
+def parse_request(rpc: Rpc, data: bytes) -> Message:
+    """Deserialize a method's request. Raises InvalidRequest."""
+    request = parse_message(rpc.request_type, data)
+    if rpc.is_batch:
+        item_counts.check_batch(request)
+    return request
+
+
 def parse_message(message_type: type[Parsed], data: bytes) -> Parsed:
     """Deserialize a request. Raises InvalidRequest."""
     try:
+        item_counts.check_nested(message_type.DESCRIPTOR, data)
         return message_type.FromString(data)
     except DecodeError as error:
         expected = message_type.DESCRIPTOR.full_name

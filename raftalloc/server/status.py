@@ -48,11 +48,14 @@ NO_OTHER_REPLICA: Final = "NO_OTHER_REPLICA"
 """Rejection code for a leadership transfer when there is no other voter."""
 AUDIT_CHAIN_BROKEN: Final = "AUDIT_CHAIN_BROKEN"
 """Rejection code for an audit read that finds altered or unreadable data."""
+OVERLOADED: Final = "OVERLOADED"
+"""Rejection code for a refused request in an AllocateBatch whose other requests are retries."""
 
 STATUS_BY_REJECTION: Final[Mapping[str, StatusCode]] = {
     **{spec.code: StatusCode[spec.category] for spec in rejections.SPECS},
     NO_OTHER_REPLICA: StatusCode.FAILED_PRECONDITION,
     AUDIT_CHAIN_BROKEN: StatusCode.FAILED_PRECONDITION,
+    OVERLOADED: StatusCode.RESOURCE_EXHAUSTED,
     membership.UNKNOWN_REPLICA: StatusCode.NOT_FOUND,
     membership.REPLICA_EXISTS: StatusCode.ALREADY_EXISTS,
     membership.LAST_VOTER: StatusCode.FAILED_PRECONDITION,

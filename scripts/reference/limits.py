@@ -26,9 +26,9 @@ from raftalloc.core.state.quotas import budgets, delegations, tree
 from raftalloc.core.state.reservations import table as reservations
 from raftalloc.integrations.proxy import gateway
 from raftalloc.raft import membership
-from raftalloc.server import validation
+from raftalloc.server import item_counts, validation
 from raftalloc.server.convert import access as access_requests
-from raftalloc.server.convert import node_columns, placement, request_cache, requests
+from raftalloc.server.convert import node_columns, placement, requests
 from raftalloc.server.convert import pools as pool_requests
 from raftalloc.server.convert import whatif as whatif_requests
 from raftalloc.server.transport import dispatch, grpc_server, multiplex
@@ -111,7 +111,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Metadata, in KiB": multiplex.METADATA_BYTES_MAX // KIB,
         "Open calls per connection, or twice `limits.concurrent_calls`": grpc_server.STREAMS_MAX,
         "Shortest keepalive interval, in milliseconds": grpc_server.PING_INTERVAL_MS_MIN,
-        "Requests per batch, rows per `Apply` and IDs per `Get`": request_cache.BATCH_MAX,
+        "Requests per batch, rows per `Apply` and IDs per `Get`": item_counts.BATCH_MAX,
         "Messages in flight per `AllocateStream`": dispatch.STREAM_CALLS_MAX,
         "Rows in flight per `AllocateStream`": dispatch.STREAM_ROWS_MAX,
         "Page size": validation.PAGE_MAX,

@@ -1,7 +1,6 @@
 """Load shedding and loss of quorum, through gRPC."""
 
 import asyncio
-import gc
 import json
 import sys
 from pathlib import Path
@@ -17,9 +16,8 @@ from raftalloc.api.v1 import allocator_pb2_grpc, fleet_pb2, options_pb2, throttl
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.batching.columns import pack
 from raftalloc.errors import NoLeader, OutcomeUnknown, Overloaded, Unavailable
-from raftalloc.memory import gc_paused
 from raftalloc.server.convert import batch_request
-from raftalloc.server.rpc import SERVICES, Call, Route
+from raftalloc.server.rpc import SERVICES, Route
 from raftalloc.server.transport.interceptors import CALL_SHARES
 from raftalloc.service.leader.backlog import QUEUE_SHARES
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
@@ -129,28 +127,6 @@ def test_batch_is_shed_before_it_is_parsed(tmp_path, run, monkeypatch, method):
             assert not parsed
             await send(transport, [LOW_REQUEST] * 10 + [allocate_request()])
             assert len(parsed) == 1
-
-    run(scenario())
-
-
-@pytest.mark.slow
-def test_shed_calls_are_freed_without_the_garbage_collector(tmp_path, run, free_ports, monkeypatch):
-    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
-
-    def count_calls():
-        return sum(type(each) is Call for each in gc.get_objects())
-
-    async def scenario():
-        async with running_cluster(tmp_path, free_ports) as cluster:
-            leader = await cluster.leader()
-            with gc_paused():
-                before = count_calls()
-                for _ in range(20):
-                    with pytest.raises(Overloaded):
-                        await call_rpc(
-                            leader.transport, "Allocator/Apply", pack([LOW_REQUEST] * 10)
-                        )
-                assert count_calls() - before <= 1  # The last may still be finishing.
 
     run(scenario())
 

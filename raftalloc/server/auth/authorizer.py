@@ -69,6 +69,8 @@ class Authorizer:
         Overloaded.
         """
         self.authorize(rpc, call)
+        if call.refusal is not None:
+            return
         limits = self._engine.state.access.principal_limits(call.principal)
         # An administrator must stay able to lift a limit, and a health check to run.
         if limits.calls_per_second and not (

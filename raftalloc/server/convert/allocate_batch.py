@@ -33,15 +33,16 @@ from raftalloc.api.v1.allocator_pb2 import (
     ApplyResponse,
     Granted,
 )
-from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.api.v1.types_pb2 import Allocation, Rejection
 from raftalloc.client.batching import columns
 from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import broadcast
 from raftalloc.errors import Forbidden
 from raftalloc.server.convert import batch_request
-from raftalloc.server.convert.request_cache import BATCH_MAX
+from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.rpc import parse_message
+from raftalloc.server.status import OVERLOADED
 from raftalloc.server.unknown_fields import reject_top_level_unknown_fields
 
 if TYPE_CHECKING:
@@ -176,7 +177,12 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
     responses = list(map(concat, prefixes, suffixes))
     for other in applied.others:
         work.spend(3 + 2 * len(other.allocate.granted.allocations))
-        responses[other.row] = other.allocate.SerializeToString()
+        response = other.allocate
+        if other.HasField("failure"):  # A new request beside retries, while new work is refused.
+            remedy = "send this request again later"
+            rejection = Rejection(code=OVERLOADED, message=other.failure.message, remedy=remedy)
+            response = AllocateResponse(rejected=rejection)
+        responses[other.row] = response.SerializeToString()
     return unparsed.BatchResponse(responses=responses, index=applied.index)
 
 

@@ -9,9 +9,8 @@ of them (Protocol Buffers, "Encoding"). One call into C therefore reads every pr
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from raftalloc.api import unparsed
@@ -24,22 +23,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 
-def _build_priorities_type() -> Any:
-    """Build a message type that reads only `AllocateRequest.priority`, as a repeated field."""
-    field = descriptor_pb2.FieldDescriptorProto
-    file = descriptor_pb2.FileDescriptorProto(name="priorities.proto", syntax="proto3")
-    file.message_type.add(name="Priorities").field.add(
-        name="values",
-        number=AllocateRequest.PRIORITY_FIELD_NUMBER,
-        type=field.TYPE_INT32,
-        label=field.LABEL_REPEATED,
-    )
-    pool = descriptor_pool.DescriptorPool()
-    pool.AddSerializedFile(file.SerializeToString())
-    return message_factory.GetMessageClass(pool.FindMessageTypeByName("Priorities"))
-
-
-_Priorities: Final = _build_priorities_type()
+_Priorities: Final = unparsed.build_collecting_type(AllocateRequest.DESCRIPTOR, "priority")
 
 
 def rank_unparsed(request: Message) -> int:
@@ -57,7 +41,7 @@ def rank_unparsed(request: Message) -> int:
 def _rank_requests(requests: Sequence[bytes]) -> int:
     """Return the highest priority of serialized requests, or MEDIUM if they do not parse."""
     try:
-        priorities = _Priorities.FromString(b"".join(requests)).values
+        priorities = _Priorities.FromString(b"".join(requests)).priority
     except DecodeError:
         return MEDIUM
     ranks = {priority if LOW <= priority <= CRITICAL else MEDIUM for priority in set(priorities)}

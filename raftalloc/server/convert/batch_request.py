@@ -26,7 +26,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
-from google.protobuf.message import DecodeError
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
@@ -39,14 +38,15 @@ from raftalloc.core.encoding.blocks import MixedRecords as Records
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
-from raftalloc.server import validation
+from raftalloc.memory import drop_tracebacks
+from raftalloc.server import item_counts, validation
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.request_cache import (
-    BATCH_MAX,
     CACHED_REQUESTS_MAX,
     check_total_count,
     reject_idempotency,
 )
+from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.rpc import parse_message
 from raftalloc.server.unknown_fields import reject_top_level_unknown_fields
 
@@ -67,6 +67,7 @@ _COMMAND_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
 """Command type, indexed by the sign of a row's `form` value. Index -1 is the last item."""
 _AGENT_LISTS_MAX: Final = 8
 """The number of decoded `agents` lists that are cached."""
+_CACHED_AGENTS_MAX: Final = 2_000
 _CONTINUATION_BYTES: Final = bytes(range(128, 256))
 """Bytes that do not end a varint. Deleting them leaves one byte per value."""
 BATCH_COST: Final = 500
@@ -138,6 +139,7 @@ def estimate_rows(request: Any) -> int:
 def normalize_and_count(data: bytes) -> tuple[bytes, int]:
     """Return an ApplyRequest's canonical encoding and row count. Raises InvalidRequest."""
     request = parse_message(unparsed.ApplyRequest, data)
+    item_counts.check_batch(request)
     if _is_canonical(request):
         return data, estimate_rows(request)
     message = parse_message(allocator_pb2.ApplyRequest, data)
@@ -160,12 +162,12 @@ def _parse_message(
     """Convert a fully parsed request row by row."""
     # An unknown field inside a form fails only the rows that use that form.
     reject_top_level_unknown_fields(request)
-    form = request.form[:]
-    if not form:
+    if not request.form:
         raise InvalidRequest("form", "is empty", f"send 1 to {BATCH_MAX} rows")
-    validation.max_items("form", form, BATCH_MAX)
+    validation.max_items("form", request.form, BATCH_MAX)
     validation.max_items("forms", request.forms, BATCH_MAX)
     validation.max_items("agents", request.agents, BATCH_MAX)
+    form = request.form[:]
     columns = [_column(request, name, len(form)) for name in _COLUMNS]
     agents = list(request.agents)
     templates = [_parse_form(message, cache, check) for message in request.forms]
@@ -198,7 +200,7 @@ def _parse_rows(
             work.spend(5)  # Accounts for a row's CPU time; see `core.work`.
             origin = requests.session_origin(principal, *idempotency)
         except (InvalidRequest, Forbidden) as error:
-            failures[row] = error
+            failures[row] = drop_tracebacks(error)
             continue
         envelopes.append(CommandEnvelope(command, origin))
         row_numbers.append(row)
@@ -227,7 +229,7 @@ def parse_columnar(
         agents = _decode_agents(tuple(request.agents[:]))
         for command in parsed_forms.distinct:
             check(command)
-    except (ValueError, DecodeError, InvalidRequest, Forbidden):
+    except (ValueError, InvalidRequest, Forbidden):
         return None
     if parsed_forms.needs_row_checks:
         return None
@@ -327,9 +329,15 @@ def _release_or_renew_columns(
     return RecordColumns(COMMANDS.layouts[command_type], len(rows), agents, fields)
 
 
-@lru_cache(_AGENT_LISTS_MAX)
 def _decode_agents(encoded: tuple[bytes, ...]) -> Sequence[str]:
     """Decode agent ids, which repeat across batches. Raises ValueError or InvalidRequest."""
+    if len(encoded) > _CACHED_AGENTS_MAX:
+        return list(map(_decode_agent, encoded))
+    return _decode_short_agent_list(encoded)
+
+
+@lru_cache(_AGENT_LISTS_MAX)
+def _decode_short_agent_list(encoded: tuple[bytes, ...]) -> Sequence[str]:
     return list(map(_decode_agent, encoded))
 
 
@@ -340,13 +348,13 @@ def _decode_agent(encoded: bytes) -> str:
 
 def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequence[int]:
     """Return a column with one value per row. An absent column is all zeros."""
-    values: list[int] = getattr(request, name)[:]
+    values: Sequence[int] = getattr(request, name)
     if not values:
         return (0,) * rows
     if len(values) != rows:
         remedy = f"send {rows} to match `form`, or omit the column"
         raise InvalidRequest(name, f"has {len(values)} items", remedy)
-    return values
+    return values[:]
 
 
 def _parse_form(
@@ -359,7 +367,7 @@ def _parse_form(
         check(command)
         return command
     except (InvalidRequest, Forbidden) as error:
-        return error
+        return drop_tracebacks(error)
 
 
 def _lookup_form(templates: Sequence[Allocate | Exception], operation: int) -> Allocate:

@@ -4,7 +4,8 @@ Commands are immutable and exclude the principal and idempotency fields, so equa
 commands. The exception is the agent type, which is matched against the quotas that the caller may
 use. The key therefore includes those quotas, and a change of quotas or rules empties the cache.
 
-Invalid requests are not cached, so a hit needs no validation. There are two levels:
+Invalid requests are not cached, so a hit needs no validation. A request is cached on its second use,
+so that names which never recur do not fill the cache. There are two levels:
 
     _commands   (caller's quotas, one serialized request)     -> Allocate command
     _lists      (caller's quotas, all requests of one batch)  -> their commands, as columns
@@ -30,6 +31,8 @@ from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
+from raftalloc.server.item_counts import BATCH_MAX
+from raftalloc.server.rpc import parse_message
 from raftalloc.server.unknown_fields import reject_top_level_unknown_fields, reject_unknown_fields
 
 if TYPE_CHECKING:
@@ -38,7 +41,6 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.server.convert.placement import DefaultPolicy
 
-BATCH_MAX: Final = 10_000
 CACHED_REQUESTS_MAX: Final = 16_384
 CACHED_REQUEST_BYTES_MAX: Final = 1_024
 """Largest cached request. This bounds the cache to a few tens of megabytes."""
@@ -69,6 +71,8 @@ class RequestCache:
         self._default_policy = default_policy
         self._commands: dict[tuple[tuple[str, ...], bytes], commands.Allocate] = {}
         self._lists: dict[tuple[tuple[str, ...], tuple[bytes, ...]], CommandList] = {}
+        self._seen_once: set[int] = set()
+        """Hashes of recent requests that are not cached."""
         self._within: tuple[str, ...] = ()
         self._state: State | None = None
         self._versions = (0, 0)
@@ -90,7 +94,7 @@ class RequestCache:
     def parse_list(self, encoded_requests: tuple[bytes, ...]) -> CommandList:
         """Convert serialized requests that have no idempotency field.
 
-        Raises InvalidRequest or DecodeError for the first invalid request.
+        Raises InvalidRequest for the first invalid request.
         """
         command_list = self._lists.get((self._within, encoded_requests))
         if command_list is None:
@@ -137,7 +141,7 @@ class RequestCache:
         command = self._commands.get((self._within, data))
         if command is None:
             if request is None:
-                request = allocator_pb2.AllocateRequest.FromString(data)
+                request = parse_message(allocator_pb2.AllocateRequest, data)
                 reject_idempotency(request)
             reject_unknown_fields(request)
             command = requests.parse_allocate(request, self._default_policy)
@@ -147,11 +151,20 @@ class RequestCache:
                     # Older rules have no lease in the queue. Clients ask for one by default, so
                     # drop the option instead of rejecting the request.
                     command = replace(command, renews_wait=False)
-            if len(data) <= CACHED_REQUEST_BYTES_MAX:
+            if len(data) <= CACHED_REQUEST_BYTES_MAX and self._mark_seen(data):
                 if len(self._commands) >= CACHED_REQUESTS_MAX:
                     self._evict()
                 self._commands[self._within, data] = command
         return command
+
+    def _mark_seen(self, data: bytes) -> bool:
+        """Record a request, and return whether it was seen recently."""
+        if hash(data) in self._seen_once:
+            return True
+        if len(self._seen_once) >= CACHED_REQUESTS_MAX:
+            self._seen_once.clear()
+        self._seen_once.add(hash(data))
+        return False
 
     def parse_envelope(
         self, request: allocator_pb2.AllocateRequest, principal: str

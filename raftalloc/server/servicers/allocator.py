@@ -32,8 +32,9 @@ from raftalloc.server.convert import (
 )
 from raftalloc.server.convert.batch_response import fill_columns
 from raftalloc.server.convert.largest_first import sort_largest_first
-from raftalloc.server.convert.request_cache import BATCH_MAX, RequestCache
+from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.responses import allocate_response
+from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.server.validation import PAGE_MAX
@@ -152,6 +153,7 @@ class AllocatorServicer:
         rows = requests.rows
         if request.largest_first:
             rows = sort_largest_first(self._engine.state, rows)
+        rows = self._writer.fail_refused_rows(rows, call)
         result = await self._writer.submit(rows.envelopes, call)
         applied = batch_response.build_response(self._engine.state, rows, result)
         if view := call.view(self._engine.state):  # The dispatcher sees only encoded rows.
@@ -163,7 +165,7 @@ class AllocatorServicer:
         await self._writer.admit_batch(request, batch_request.estimate_rows(request), call)
         check = partial(self._writer.check, call)
         rows = batch_request.parse(request, call.principal, self._request_cache(call), check)
-        rows = self._writer.fail_refused_rows(rows)
+        rows = self._writer.fail_refused_rows(rows, call)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
         message = batch_response.build_response(self._engine.state, rows, result)
         for outcome, subject_id in batch_response.incomplete_renewals(message, rows):

@@ -23,6 +23,7 @@ from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.reservation_templates import FireTrigger
 from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
@@ -32,10 +33,12 @@ from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.registered_kinds import check_kinds
+from raftalloc.server.retries import find_stored_outcome
 from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
 from raftalloc.server.status import INDEX, RULES, rejection_to_error
+from raftalloc.service.fsm.engine import affected_ids_by_outcome
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
-from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX
+from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX, ProposalResult
 from raftalloc.service.leader.space_guard import NEW_WORK, command_types
 
 if TYPE_CHECKING:
@@ -50,7 +53,7 @@ if TYPE_CHECKING:
     from raftalloc.server.convert.batch_request import ParsedBatch
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
-    from raftalloc.service.leader.proposer import ProposalResult, Proposer
+    from raftalloc.service.leader.proposer import Proposer
 
 
 class Writer:
@@ -105,6 +108,8 @@ class Writer:
 
     async def admit_batch(self, batch: Message, rows: int, call: Call) -> None:
         """Wait for a batch's turn to be parsed, or raise Overloaded. See `Proposer.shed_early`."""
+        if call.refusal is not None:
+            return
         rows = min(rows, BATCH_COMMANDS_MAX)  # A larger batch must not shed others before it fails.
         get_rank = cache(partial(rank_unparsed, batch))
         turns = self._proposer.bulk_turns
@@ -114,33 +119,47 @@ class Writer:
             await turns.wait_for_turn(rows)
             self._proposer.shed_early(get_rank, rows)
 
-    def fail_refused_rows(self, batch: ParsedBatch) -> ParsedBatch:
-        """While disk space is low, fail the new work in a mixed batch, so that the rest proceeds."""
-        refusal = self._space_refusal()
+    def fail_refused_rows(self, batch: ParsedBatch, call: Call) -> ParsedBatch:
+        """Fail the refused rows of a mixed batch, so that the rest proceeds.
+
+        Low disk space refuses new work. In a call with a `refusal`, only the retries proceed.
+        """
+        refusal = call.refusal or self._space_refusal()
         if refusal is None:
             return batch
-        if len({issubclass(kind, NEW_WORK) for kind in command_types(batch.envelopes)}) < 2:
-            return batch
+        if call.refusal is None:
+            kinds = command_types(batch.envelopes)
+            if len({issubclass(kind, NEW_WORK) for kind in kinds}) < 2:
+                return batch
         envelopes, row_numbers, failures = [], [], dict(batch.failures)
         for row, envelope in work.counted(zip(batch.row_numbers, batch.envelopes, strict=True), 5):
-            if self._is_new_work(envelope):
+            is_refused = (
+                not self._is_retry(envelope) if call.refusal else self._is_new_work(envelope)
+            )
+            if is_refused:
                 failures[row] = refusal
             else:
                 envelopes.append(envelope)
                 row_numbers.append(row)
+        if not envelopes:
+            raise refusal
         return replace(batch, envelopes=envelopes, row_numbers=row_numbers, failures=failures)
 
-    def _has_new_work(self, envelopes: Sequence[CommandEnvelope]) -> bool:
-        if not any(issubclass(kind, NEW_WORK) for kind in command_types(envelopes)):
-            return False
-        return any(map(self._is_new_work, work.counted(envelopes, 5)))
+    def _find_stored_outcome(self, envelope: CommandEnvelope) -> Outcome | None:
+        work.spend(20)
+        return find_stored_outcome(self._engine.state, envelope, self._engine.now_ms)
 
-    def _is_new_work(self, envelope: CommandEnvelope) -> bool:
-        """Return False for the retry of an applied command, which must not be reported as failed."""
-        if not isinstance(envelope.command, NEW_WORK):
-            return False
-        session = self._engine.state.sessions.sessions.get(envelope.origin.session)
-        return session is None or session.outcomes.get(envelope.origin.sequence) is None
+    def _replay(self, envelopes: Sequence[CommandEnvelope], refusal: Overloaded) -> ProposalResult:
+        """Return the stored outcomes without a log entry. Raise `refusal` if any command is new."""
+        outcomes = []
+        for envelope in envelopes:
+            outcome = self._find_stored_outcome(envelope)
+            if outcome is None:
+                raise refusal
+            outcomes.append(outcome)
+        state = self._engine.state
+        granted = Grants.capture(state, affected_ids_by_outcome(envelopes, outcomes))
+        return ProposalResult(outcomes, state.index, state.now_ms, granted)
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
@@ -158,12 +177,13 @@ class Writer:
                 await self.require_rules(max(map(required_rules, commands), default=0))
         if not self._engine.state.rules.acknowledged_outcomes:
             envelopes = _without_acknowledgements(envelopes)
-        refusal = self._space_refusal()
-        if refusal is not None and self._has_new_work(envelopes):
-            raise refusal
-        result = await self._proposer.submit(
-            envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
-        )
+        if call.refusal is not None:
+            result = self._replay(envelopes, call.refusal)
+        else:
+            self._check_space(envelopes)
+            result = await self._proposer.submit(
+                envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
+            )
         call.trailing[INDEX] = str(result.index)
         if (rules_version := self._engine.state.rules_version) >= RULES_4:
             # Every replica now accepts acknowledgements and `CloseSession`, so clients may send them.
@@ -171,6 +191,21 @@ class Writer:
         if len(envelopes) > URGENT_COMMANDS_MAX:
             await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
         return result
+
+    def _check_space(self, envelopes: Sequence[CommandEnvelope]) -> None:
+        """Raise Overloaded for new work while disk space is low."""
+        refusal = self._space_refusal()
+        if refusal is None:
+            return
+        has_work = any(issubclass(kind, NEW_WORK) for kind in command_types(envelopes))
+        if has_work and any(map(self._is_new_work, work.counted(envelopes, 5))):
+            raise refusal
+
+    def _is_new_work(self, envelope: CommandEnvelope) -> bool:
+        return isinstance(envelope.command, NEW_WORK) and not self._is_retry(envelope)
+
+    def _is_retry(self, envelope: CommandEnvelope) -> bool:
+        return self._find_stored_outcome(envelope) is not None
 
     def check(self, call: Call, command: Command) -> None:
         """Raise Forbidden or InvalidRequest if the caller cannot submit a command in this state."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
@@ -31,6 +31,7 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftalloc.memory import drop_tracebacks
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
 from raftalloc.server.rpc import (
@@ -43,6 +44,7 @@ from raftalloc.server.rpc import (
     Route,
     Rpc,
     parse_message,
+    parse_request,
 )
 from raftalloc.server.status import LEADER
 from raftalloc.server.transport.admission import ACTIVE_MAX, Admission
@@ -56,12 +58,15 @@ if TYPE_CHECKING:
 
     from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership
+    from raftalloc.server.retries import RetryDetector
     from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.transport.forward import Forwarder
     from raftalloc.server.transport.interceptors import CallInterceptor
     from raftalloc.server.transport.long_polls import LongPolls
     from raftalloc.service.fsm.gate import Gate
     from raftalloc.service.leader.bulk_turns import BulkTurns
+
+Response = TypeVar("Response")
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
@@ -96,6 +101,7 @@ class Dispatcher:
         forwarder: Forwarder,
         historical: HistoricalReads,
         authorizer: Authorizer,
+        retries: RetryDetector,
         auditor: CallAuditor,
         admission: Admission,
         bulk_turns: BulkTurns,
@@ -110,6 +116,7 @@ class Dispatcher:
         self.forwarder = forwarder
         self._historical = historical
         self._authorizer = authorizer
+        self._retries = retries
         self._auditor = auditor
         self._admission = admission
         self.bulk_turns = bulk_turns
@@ -129,11 +136,17 @@ class Dispatcher:
         self._auditor.record_denial(rpc, call, error)
 
     async def unary(
-        self, rpc: Rpc, data: bytes, call: Call, wait: Callable[[], Awaitable[None]] | None = None
+        self,
+        rpc: Rpc,
+        data: bytes,
+        call: Call,
+        wait: Callable[[], Awaitable[None]] | None = None,
+        on_refusal: Callable[[Overloaded], None] | None = None,
     ) -> bytes:
         """Handle a serialized request, forwarding it to the leader if necessary.
 
         `wait` runs before the request is parsed, and counts towards the call's deadline.
+        `on_refusal` is called as soon as a limit refuses the call, even if it proves to be a retry.
         """
 
         async def route() -> bytes:
@@ -141,25 +154,42 @@ class Dispatcher:
                 await wait()
             return await self._route(rpc, data, call)
 
-        return await self._interceptor.unary(rpc, call, route, lambda: _rank_call(rpc, data))
+        return await self._intercept(rpc, data, call, route, on_refusal)
 
     async def unary_local(self, rpc: Rpc, request: Message, call: Call) -> Message:
         """Handle an in-process request, which is never forwarded."""
-        return await self._interceptor.unary(
-            rpc,
-            call,
-            lambda: self._handle_locally(rpc, request, call),
-            lambda: _rank_call(rpc, request),
+        return await self._intercept(
+            rpc, request, call, partial(self._handle_locally, rpc, request, call)
         )
+
+    async def _intercept(
+        self,
+        rpc: Rpc,
+        request: bytes | Message,
+        call: Call,
+        work: Callable[[], Awaitable[Response]],
+        on_refusal: Callable[[Overloaded], None] | None = None,
+    ) -> Response:
+        """Run a unary call. If a limit refuses a retry, run it again; see `server.retries`."""
+        size = len(request) if isinstance(request, bytes) else 0
+        get_rank = partial(_rank_call, rpc, request)
+        if call.refusal is None:
+            try:
+                return await self._interceptor.unary(rpc, call, work, get_rank, size)
+            except Overloaded as error:
+                call.refusal = drop_tracebacks(error)
+            if on_refusal is not None:
+                on_refusal(call.refusal)
+        if not await self._retries.is_retry(rpc, request, call):
+            raise call.refusal
+        return await self._interceptor.unary(rpc, call, work, get_rank, size)
 
     def stream(
         self, rpc: Rpc, request: bytes | Message, call: Call
     ) -> AsyncGenerator[Message, None]:
         """Handle a server-streaming call."""
         self._check_serving(rpc)
-        message = (
-            request if isinstance(request, Message) else parse_message(rpc.request_type, request)
-        )
+        message = request if isinstance(request, Message) else parse_request(rpc, request)
         return self._serve_stream(rpc, message, call)
 
     def _serve_stream(
@@ -183,7 +213,7 @@ class Dispatcher:
     ) -> AsyncGenerator[bytes, None]:
         """Pass the whole request stream to the local servicer."""
         self._check_serving(rpc)
-        messages = (parse_message(rpc.request_type, data) async for data in requests)
+        messages = (parse_request(rpc, data) async for data in requests)
         async with aclosing(self._serve_stream(rpc, messages, call)) as responses:
             async for response in responses:
                 yield response.SerializeToString()
@@ -195,16 +225,14 @@ class Dispatcher:
         metadata = {**call.metadata, STREAM: self._interceptor.new_id()}
         shed: Overloaded | None = None
 
-        async def handle(part: _StreamCall) -> bytes:
+        def on_refusal(error: Overloaded) -> None:
             nonlocal shed
-            if shed is not None:  # A later message must not be applied before the one shed.
-                raise Overloaded(str(shed), retry_after=shed.retry_after)
-            subcall = replace(call, metadata=metadata, timeout_seconds=None)
-            try:
-                encoded = await self.unary(part.rpc, part.data, subcall)
-            except Overloaded as error:
-                shed = error
-                raise
+            shed = error
+
+        async def handle(part: _StreamCall) -> bytes:
+            # A later message must not be applied before the one shed.
+            subcall = replace(call, metadata=metadata, timeout_seconds=None, refusal=shed)
+            encoded = await self.unary(part.rpc, part.data, subcall, on_refusal=on_refusal)
             if part.rpc.path == _ALLOCATE:
                 return encoded
             return bytes(unparsed.StreamedResponse(columns=[encoded]).SerializeToString())
@@ -233,7 +261,7 @@ class Dispatcher:
         if TARGET in call.metadata and (target := self._relay_target(rpc, call)):
             await self._authorizer.check_forwardable(call)
             return await self.forwarder.unary(target, rpc, data, call)
-        request = parse_message(rpc.request_type, data) if rpc.supports_history else None
+        request = parse_request(rpc, data) if rpc.supports_history else None
         is_historical = request is not None and self._historical.is_historical(rpc, request)
         needs_leader = not is_historical and not self._can_serve_locally(rpc, call)
         # The later messages of a stream must not overtake this one.
@@ -257,7 +285,7 @@ class Dispatcher:
             await self._authorizer.check_forwardable(call)  # The certificate may have expired.
             return encoded
         if request is None:
-            request = parse_message(rpc.request_type, data)
+            request = parse_request(rpc, data)
         handle = partial(self._handle_locally, rpc, request, call)
         rank = _rank_for_admission(rpc, request, len(data), call)
         if rank is None:
@@ -402,7 +430,7 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     if rpc.audit in ("read", "disclosure"):
         return ESSENTIAL if rpc.always_available else MEDIUM
     if isinstance(request, bytes):
-        request = parse_message(rpc.request_type, request)
+        request = parse_request(rpc, request)
     return rank_unparsed(request)
 
 
@@ -412,6 +440,8 @@ def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> in
     Large batches take their own turns, and the messages of a stream must stay in order.
     """
     if rpc.audit != "write" or size > BULK_BYTES_MIN or STREAM in call.metadata:
+        return None
+    if call.refusal is not None:
         return None
     if isinstance(request, throttle_pb2.AcquireRequest) and request.wait_ms:
         return None  # It would keep its slot while it waits for a rate limit.

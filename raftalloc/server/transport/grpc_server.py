@@ -19,6 +19,7 @@ from grpc_reflection.v1alpha import reflection
 from raftalloc.api import multiplex
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
 from raftalloc.errors import Overloaded, Unauthenticated, Unavailable
+from raftalloc.memory import drop_tracebacks
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.security.serials import read_serial_and_expiry
 from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
@@ -28,7 +29,7 @@ from raftalloc.server.transport.descriptors import CONNECTIONS_MAX
 from raftalloc.server.transport.multiplex import METADATA_BYTES_MAX, RESPONSE_BYTES_MAX, CallStream
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncGenerator, Callable
 
     from raftalloc.config import Address
     from raftalloc.security.contexts import PemReloader
@@ -174,8 +175,8 @@ class GrpcServer:
         for pool in self._accept_pools:
             await pool.wait_stopped()
 
-    async def _authenticate(self, rpc: Rpc, context: _Context) -> Call:
-        """Identify the caller. Abort the call if its certificate is not for this cluster."""
+    def _authenticate(self, rpc: Rpc, context: _Context) -> Call | None:
+        """Identify the caller. If its certificate is not for this cluster, fail the call and return None."""
         metadata = {str(key): value for key, value in context.invocation_metadata() or ()}
         seconds = context.time_remaining()
         if self._tls_files is None:
@@ -190,8 +191,8 @@ class GrpcServer:
             call = Call(ANONYMOUS)
             error = Unauthenticated(problem)
             self._dispatcher.record_denial(rpc, call, error)
-            await _abort(context, call, error)
-            raise AssertionError("abort must raise")
+            _fail(context, call, error)
+            return None
         principal = identity.name
         serial, expires_ms = _serial_and_expiry(*peer[_PEER_CERTIFICATE_KEY])
         serials: tuple[str, ...] = (serial,)
@@ -208,10 +209,12 @@ class GrpcServer:
             is_forwarded=identity.role == REPLICA and PRINCIPAL_KEY in metadata,
         )
 
-    async def _serve_calls(self, requests: AsyncIterator[bytes], context: _Context) -> None:
+    async def _serve_calls(self, _requests: object, context: _Context) -> None:
         """Serve a `Calls.Multiplex` stream."""
         rpc = self._dispatcher.rpcs[multiplex.PATH]
-        caller = await self._authenticate(rpc, context)
+        caller = self._authenticate(rpc, context)
+        if caller is None:
+            return
         on_error = partial(self._note_error, context, caller)
         stream = CallStream(self._dispatcher, caller, context.write, on_error)
         stream.announce(self._members)
@@ -221,9 +224,9 @@ class GrpcServer:
                 stream.close()
             # A copy, because authorization replaces the principal with that of the token.
             await self._dispatcher.unary(rpc, b"", replace(caller))
-            await stream.serve(requests, self._message_bytes)
+            await stream.serve(_Requests(context), self._message_bytes)
         except Exception as error:  # noqa: BLE001 - the RPC boundary
-            await _abort(context, caller, error)
+            _fail(context, caller, error)
         finally:
             self._call_streams.remove(stream)
 
@@ -256,37 +259,28 @@ class GrpcServer:
         """Build a handler without serializers, so that it receives and returns bytes."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
-            call = await self._authenticate(rpc, context)
+            call = self._authenticate(rpc, context)
+            if call is None:
+                return b""
             try:
                 response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
                 self._note_error(context, call, error)
-                await _fail_unary(context, call, error)
+                _fail(context, call, error)
                 return b""
+            except asyncio.CancelledError as error:
+                drop_tracebacks(error)
+                raise
             _set_trailing(context, call)
             return response
 
-        async def stream(data: bytes, context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authenticate(rpc, context)
-            try:
-                async with aclosing(self._dispatcher.stream(rpc, data, call)) as responses:
-                    async for response in responses:
-                        yield response.SerializeToString()
-            except Exception as error:  # noqa: BLE001 - as above
-                self._note_error(context, call, error)
-                await _abort(context, call, error)
-            _set_trailing(context, call)
+        async def stream(data: bytes, context: _Context) -> None:
+            await self._send_stream(rpc, context, partial(self._serialize_stream, rpc, data))
 
-        async def duplex(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authenticate(rpc, context)
-            try:
-                async with aclosing(self._dispatcher.duplex(rpc, requests, call)) as responses:
-                    async for response in responses:
-                        yield response
-            except Exception as error:  # noqa: BLE001 - as above
-                self._note_error(context, call, error)
-                await _abort(context, call, error)
-            _set_trailing(context, call)
+        async def duplex(_requests: object, context: _Context) -> None:
+            await self._send_stream(
+                rpc, context, partial(self._dispatcher.duplex, rpc, _Requests(context))
+            )
 
         if rpc.path == multiplex.PATH:
             return grpc.stream_stream_rpc_method_handler(self._serve_calls)
@@ -295,6 +289,35 @@ class GrpcServer:
         if rpc.server_streams:
             return grpc.unary_stream_rpc_method_handler(stream)
         return grpc.unary_unary_rpc_method_handler(unary)
+
+    async def _serialize_stream(
+        self, rpc: Rpc, data: bytes, call: Call
+    ) -> AsyncGenerator[bytes, None]:
+        async with aclosing(self._dispatcher.stream(rpc, data, call)) as responses:
+            async for response in responses:
+                yield response.SerializeToString()
+
+    async def _send_stream(
+        self, rpc: Rpc, context: _Context, start: Callable[[Call], AsyncGenerator[bytes, None]]
+    ) -> None:
+        """Write the responses that `start` yields for the authenticated call."""
+        call = self._authenticate(rpc, context)
+        if call is None:
+            return
+        try:
+            async with aclosing(start(call)) as responses:
+                async for response in responses:
+                    await context.write(response)
+        except grpc.aio.InternalError:
+            # The call has already ended. gRPC logs anything but a cancellation as a bug.
+            raise asyncio.CancelledError from None
+        except Exception as error:  # noqa: BLE001 - the RPC boundary
+            self._note_error(context, call, error)
+            _fail(context, call, error)
+        except asyncio.CancelledError as error:
+            drop_tracebacks(error)
+            raise
+        _set_trailing(context, call)
 
 
 def build_server_credentials(
@@ -351,30 +374,31 @@ def _trailing(call: Call) -> tuple[tuple[str, str | bytes], ...]:
     return tuple((key, value) for key, value in call.trailing.items() if value)
 
 
-async def _fail_unary(context: _Context, call: Call, error: Exception) -> None:
-    """Abort the call, or set the status that a shed call gets when its handler returns.
+def _fail(context: _Context, call: Call, error: Exception) -> None:
+    """Set the status that the call gets when its handler returns.
 
-    `abort` keeps the call and its request in a reference cycle. Under a flood, collecting those
-    pauses the event loop for long enough to endanger leadership.
+    `context.abort` would keep the call and its request in a reference cycle.
     """
-    status = error_to_status(error)
-    if status.code is not grpc.StatusCode.RESOURCE_EXHAUSTED:
-        await _abort(context, call, error)
+    if isinstance(error, grpc.aio.UsageError):
+        raise error
+    status = error_to_status(drop_tracebacks(error))
     call.trailing.update(status.trailing)
     context.set_code(status.code)
     context.set_details(status.text)
     _set_trailing(context, call)
 
 
-async def _abort(context: _Context, call: Call, error: Exception) -> None:
-    """Abort the call with the status for `error`. Always raises."""
-    if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
-        raise error
-    status = error_to_status(error)
-    trailing = dict(_trailing(call))
-    trailing.update(status.trailing)
-    try:
-        await context.abort(status.code, status.text, tuple(trailing.items()))
-    except grpc.aio.InternalError as failure:
-        # The call has already ended, usually at its deadline. gRPC logs anything but a cancellation as a bug.
-        raise asyncio.CancelledError from failure
+class _Requests:
+    """Iterates over a call's messages. gRPC's own iterator keeps the last one until the next arrives."""
+
+    def __init__(self, context: _Context) -> None:
+        self._context = context
+
+    def __aiter__(self) -> _Requests:
+        return self
+
+    async def __anext__(self) -> bytes:
+        message: Any = await self._context.read()
+        if message is grpc.aio.EOF:
+            raise StopAsyncIteration
+        return cast("bytes", message)

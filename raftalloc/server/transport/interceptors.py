@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, RaftallocError, Unauthenticated
-from raftalloc.server.rpc import REQUEST_ID
+from raftalloc.server.rpc import BULK_BYTES_MIN, REQUEST_ID
 from raftalloc.server.status import PassedOn, error_status_code
 from raftalloc.server.validation import optional_name
 from raftalloc.service.leader.backlog import RANK_NAMES
@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 Response = TypeVar("Response")
 
 CALL_SHARES: Final = {LOW: 0.5, MEDIUM: 1.0, HIGH: 1.25, CRITICAL: 1.5, ESSENTIAL: 2.0}
-"""The number of open calls at which each rank is shed, as a multiple of the call limit."""
+"""The load at which each rank is shed, as a multiple of the limit on open calls or on their bytes."""
+BULK_BYTES_MAX: Final = 32 << 20
+"""The limit on the total size of the open large requests. One request may overshoot it."""
 RETRY_AFTER_MS: Final = 250
 LONG_CALL_SECONDS_MAX: Final = 3600.0
 _REQUEST_ID_MAX: Final = 64
@@ -42,7 +44,13 @@ class CallInterceptor:
     """Wraps every incoming call. Use from one event loop only."""
 
     def __init__(
-        self, *, metrics: Metrics, clock: Clock, rng: Rng, calls_max: int, call_seconds_max: float
+        self,
+        *,
+        metrics: Metrics,
+        clock: Clock,
+        rng: Rng,
+        calls_max: int,
+        call_seconds_max: float,
     ) -> None:
         """Shed each rank at its share of `calls_max`; cap unary calls at `call_seconds_max`."""
         self.on_denial: Callable[[Rpc, Call, Exception], None] = lambda *_: None
@@ -52,6 +60,8 @@ class CallInterceptor:
         self._calls_max = calls_max
         self._call_seconds_max = call_seconds_max
         self._in_flight = 0
+        self._bulk_bytes = 0
+        """The size of the open large requests. The limit on calls bounds the small ones."""
         self._streams = 0
         """Open watches and long polls."""
         self._count = 0
@@ -63,10 +73,15 @@ class CallInterceptor:
         call: Call,
         work: Callable[[], Awaitable[Response]],
         get_rank: Callable[[], int] = lambda: MEDIUM,
+        request_bytes: int = 0,
     ) -> Response:
         """Run `work` within the call's deadline. `get_rank` is called only under load."""
-        if self._is_full(LOW):
-            self._check_capacity(get_rank())
+        bulk_bytes = request_bytes if request_bytes > BULK_BYTES_MIN else 0
+        if call.refusal is None:
+            if self._is_full(LOW):
+                self._check_capacity(get_rank())
+            if bulk_bytes and self._bulk_bytes >= BULK_BYTES_MAX * CALL_SHARES[LOW]:
+                self._check_bytes(get_rank())
         started = self._admit(call)
         max_seconds = self._call_seconds_max
         if rpc.supports_history:  # Rebuilding a historical state can take longer.
@@ -76,6 +91,7 @@ class CallInterceptor:
         if call.timeout_seconds is None or call.timeout_seconds > max_seconds:
             call.timeout_seconds = max_seconds
         self._streams += rpc.long_poll
+        self._bulk_bytes += bulk_bytes
         code = "CANCELLED"
         try:
             async with asyncio.timeout(call.timeout_seconds):
@@ -87,6 +103,7 @@ class CallInterceptor:
             raise
         finally:
             self._streams -= rpc.long_poll
+            self._bulk_bytes -= bulk_bytes
             self._finish(rpc, code, started)
 
     async def stream(
@@ -129,6 +146,16 @@ class CallInterceptor:
                 f"this replica is at its limit of {self._calls_max * CALL_SHARES[rank]:.0f} "
                 f"concurrent calls for {RANK_NAMES[rank]} work (limits.concurrent_calls); "
                 f"try again in {RETRY_AFTER_MS} ms",
+                retry_after=RETRY_AFTER_MS / 1000,
+            )
+
+    def _check_bytes(self, rank: int) -> None:
+        limit = BULK_BYTES_MAX * CALL_SHARES[rank]
+        if self._bulk_bytes >= limit:
+            self._metrics.record_shed(RANK_NAMES[rank])
+            raise Overloaded(
+                f"this replica is at its limit of {limit / 2**20:.0f} MiB of large requests in progress "
+                f"for {RANK_NAMES[rank]} work; try again in {RETRY_AFTER_MS} ms",
                 retry_after=RETRY_AFTER_MS / 1000,
             )
 

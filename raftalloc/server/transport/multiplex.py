@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -16,6 +17,7 @@ from grpc import StatusCode
 from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, DELAY_MS_MAX, PACKED_BYTES_MAX
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from raftalloc.memory import drop_tracebacks
 from raftalloc.server import validation
 from raftalloc.server.rpc import (
     AUTHORIZATION,
@@ -142,7 +144,8 @@ class CallStream:
                 if message.ping and not self._is_writing:
                     self._spawn(self._send(MultiplexResponse()))
                 await self._dispatcher.message_turnstile.wait()
-                self._receive(message)
+                self._receive(message, is_large=len(data) > BULK_BYTES_MIN)
+                del data, message  # An idle stream must not keep them.
                 while self._is_full:
                     self._has_room.clear()
                     await self._has_room.wait()
@@ -158,14 +161,16 @@ class CallStream:
             or self._unsent_bytes >= UNSENT_BYTES_MAX
         )
 
-    def _receive(self, message: MultiplexRequest) -> None:
+    def _receive(self, message: MultiplexRequest, *, is_large: bool) -> None:
         validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
         validation.max_items("cancel", message.cancel, CALLS_PER_MESSAGE_MAX)
         reject_unknown_fields(message)
         for sent in message.calls:
             if sent.id in self._open:
                 raise InvalidRequest("id", f"call {sent.id} is still open", "use a new ID")
-            self._open[sent.id] = self._spawn(self._run(sent))
+            # A part of a message keeps all of it in memory, and a long poll may last an hour.
+            own = copy(sent) if is_large and len(message.calls) > 1 else sent
+            self._open[sent.id] = self._spawn(self._run(own))
         for call_id in message.cancel:
             if call_id in self._open:
                 self._open.pop(call_id).cancel()
@@ -191,10 +196,13 @@ class CallStream:
             result.response = await self._dispatch(sent, call)
         except Exception as error:  # noqa: BLE001 - the RPC boundary; the interceptor logs bugs
             self._on_error(error)
-            status = error_to_status(error)
+            status = error_to_status(drop_tracebacks(error))
             result.code = status.code.value[0]
             result.message = status.text
             call.trailing.update(status.trailing)
+        except asyncio.CancelledError as error:
+            drop_tracebacks(error)
+            raise
         _set_trailers(result, call)
         if self._open.get(sent.id) is asyncio.current_task():
             del self._open[sent.id]

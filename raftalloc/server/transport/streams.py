@@ -6,6 +6,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
+from raftalloc.memory import drop_tracebacks
+
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
     from typing import Any
@@ -86,4 +88,6 @@ async def map_ordered(
 async def _cancel(task: asyncio.Task[Any]) -> None:
     """Cancel a task, wait for it and discard its exception."""
     task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
+    (outcome,) = await asyncio.gather(task, return_exceptions=True)
+    if isinstance(outcome, BaseException):
+        drop_tracebacks(outcome)

@@ -22,6 +22,7 @@ from raftalloc.server.auth.authorizer import Authorizer
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.convert.placement import parse_default_policy
 from raftalloc.server.leadership import LEADER_LOST_SECONDS
+from raftalloc.server.retries import RetryDetector
 from raftalloc.server.rpc import build_rpc_table
 from raftalloc.server.servicers.access import AccessServicer
 from raftalloc.server.servicers.admin import AdminServicer
@@ -366,6 +367,12 @@ def _build_dispatcher(
         closed_reason=closed_reason,
     )
     exit_stack.callback(long_polls.close)
+    authorizer = Authorizer(
+        engine=components.engine,
+        policy=AccessPolicy(config.roles),
+        clock=ports.clock,
+        cluster_clock=components.clock,
+    )
     dispatcher = Dispatcher(
         rpcs=rpcs,
         gate=components.engine.gate,
@@ -378,12 +385,8 @@ def _build_dispatcher(
         long_polls=long_polls,
         closed_reason=closed_reason,
         historical=historical,
-        authorizer=Authorizer(
-            engine=components.engine,
-            policy=AccessPolicy(config.roles),
-            clock=ports.clock,
-            cluster_clock=components.clock,
-        ),
+        authorizer=authorizer,
+        retries=RetryDetector(components.engine, authorizer, components.leadership),
     )
     return dispatcher, probe
 

@@ -460,3 +460,11 @@ def test_heartbeat_names_one_to_a_thousand_nodes():
     for values in ([], ["n"] * 1001, [""], ["\x02"]):
         with pytest.raises(InvalidRequest):
             requests.parse_node_ids(values)
+
+
+def test_request_is_cached_from_its_second_use():
+    cache = RequestCache(1)
+    first, second, third = (cache.parse_command(request()) for _ in range(3))
+    assert first == second
+    assert first is not second
+    assert second is third

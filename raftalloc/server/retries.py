@@ -1,0 +1,174 @@
+"""Answer the retry of an applied write while new work is refused.
+
+`Overloaded` means "not applied", so a retry must not get it. Whichever limit refuses a call, the
+dispatcher asks `RetryDetector` whether the request repeats an applied write. If so, it handles the
+call again with `Call.refusal` set. Such a call passes the limits, and `Writer` answers it from the
+stored outcomes without a log entry. Calls that are not refused pay nothing for this.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+from google.protobuf.message import DecodeError
+
+from raftalloc.api import unparsed
+from raftalloc.api.v1 import allocator_pb2, throttle_pb2, types_pb2
+from raftalloc.core import work
+from raftalloc.core.columnar import varints
+from raftalloc.core.decide.idempotency import lookup_outcome
+from raftalloc.core.model.commands import CommandEnvelope, OpenSession
+from raftalloc.core.model.records import DONE, REJECTED, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.throttle import AcquirePermit, DrawRate
+from raftalloc.core.throttle import token_requests
+from raftalloc.core.throttle.callers import provider_name
+from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.server.convert import requests, throttle_requests
+from raftalloc.server.item_counts import BATCH_MAX
+from raftalloc.server.rpc import BULK_BYTES_MIN, parse_request
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.commands import Origin
+    from raftalloc.core.model.throttle_events import RateDrawn
+    from raftalloc.core.state.root import State
+    from raftalloc.server.auth.authorizer import Authorizer
+    from raftalloc.server.leadership import Leadership
+    from raftalloc.server.rpc import Call, Rpc
+    from raftalloc.service.fsm.engine import Engine
+
+CATCHING_UP_MAX: Final = 1_024
+"""Small refused calls that a follower holds while it catches up."""
+_Idempotencies: Final = unparsed.build_collecting_type(
+    allocator_pb2.AllocateRequest.DESCRIPTOR, "idempotency"
+)
+_IdempotencyColumns: Final = unparsed.build_collecting_type(
+    types_pb2.Idempotency.DESCRIPTOR, "session", "sequence", "key"
+)
+
+
+class RetryDetector:
+    """Recognizes a retry by its session, key or permit, without converting the request."""
+
+    def __init__(self, engine: Engine, authorizer: Authorizer, leadership: Leadership) -> None:
+        self._engine = engine
+        self._authorizer = authorizer
+        self._leadership = leadership
+        self._catching_up = 0
+
+    async def is_retry(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
+        """Return whether any operation of a request has been applied. Call this outside the gate."""
+        if not _can_be_retry(rpc):
+            return False
+        is_small = isinstance(request, bytes) and len(request) <= BULK_BYTES_MIN
+        is_follower = not self._leadership.is_active_leader
+        if is_follower and is_small and self._catching_up < CATCHING_UP_MAX:
+            self._catching_up += 1
+            try:
+                with suppress(Unavailable):
+                    await self._leadership.catch_up()
+            finally:
+                self._catching_up -= 1
+        return await self._engine.gate.run(self._look_up, rpc, request, replace(call))
+
+    async def _look_up(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
+        try:
+            self._authorizer.authorize(rpc, call)  # A token determines the principal.
+            message = parse_request(rpc, request) if isinstance(request, bytes) else request
+            return _was_applied(self._engine.state, message, call.principal)
+        except (RaftallocError, DecodeError, ValueError):
+            return False
+
+
+def find_stored_outcome(state: State, envelope: CommandEnvelope, now_ms: int) -> Outcome | None:
+    """Return the outcome that the state machine would repeat for a command, or None if it is new."""
+    command = envelope.command
+    if isinstance(command, AcquirePermit):
+        decision = token_requests.acquire(state, command, envelope.origin.principal, now_ms)
+    elif isinstance(command, DrawRate):
+        decision = token_requests.request_tokens(state, command, envelope.origin.principal, now_ms)
+    else:
+        return lookup_outcome(state, envelope)
+    # These are deduplicated by the holder's record: a repeat is decided without any event.
+    try:
+        next(decision)
+    except StopIteration as stop:
+        if isinstance(stop.value, Rejection):
+            return Outcome(REJECTED, rejection=stop.value, index=state.index)
+        return Outcome(DONE, index=state.index) if stop.value.rejection is None else None
+    return None
+
+
+def _can_be_retry(rpc: Rpc) -> bool:
+    if rpc.is_batch or rpc.request_type in (throttle_pb2.AcquireRequest, throttle_pb2.DrawRequest):
+        return True
+    return "idempotency" in rpc.request_type.DESCRIPTOR.fields_by_name
+
+
+def _was_applied(state: State, request: Any, principal: str) -> bool:
+    if isinstance(request, throttle_pb2.AcquireRequest):
+        record = _find_holder(state, request.caller, request.permit_id)
+        return record is not None and bool(record.granted)
+    if isinstance(request, throttle_pb2.DrawRequest):
+        record = _find_holder(state, request.caller, request.holder)
+        return record is not None and record.sequence == request.sequence
+    if request.DESCRIPTOR.name == "ApplyRequest":
+        return _has_sequence(state, *_read_session_columns(request))
+    if request.DESCRIPTOR.name == "AllocateBatchRequest":
+        # Concatenated messages parse as one, so two calls into C read every row (see `batch_rank`).
+        rows = unparsed.as_type(unparsed.BatchRequest, request).requests
+        encoded = _Idempotencies.FromString(b"".join(rows)).idempotency
+        if len(encoded) > BATCH_MAX:
+            return False
+        columns = _IdempotencyColumns.FromString(b"".join(encoded))
+        if max(len(columns.session), len(columns.sequence), len(columns.key)) > BATCH_MAX:
+            return False
+        sessions, sequences = np.array(columns.session[:]), np.array(columns.sequence[:])
+        return _has_sequence(state, sessions, sequences) or any(
+            _is_known(state, requests.keyed_origin(principal, "key", key))
+            for key in work.counted(columns.key, 5)
+        )
+    return _is_known(state, requests.parse_origin(principal, request.idempotency))
+
+
+def _find_holder(
+    state: State, caller: throttle_pb2.ThrottleCaller, holder: str
+) -> RateDrawn | None:
+    name = provider_name(state, throttle_requests.parse_caller(caller), holder)
+    return state.throttle.provider(name).holders.get(holder)
+
+
+def _read_session_columns(request: Any) -> tuple[Column, Column]:
+    """Return the `session` and `sequence` columns of an ApplyRequest. Raises ValueError."""
+    request = unparsed.as_type(unparsed.ApplyRequest, request)
+    if not request.session:  # It is absent, or not packed.
+        request = unparsed.as_type(allocator_pb2.ApplyRequest, request)
+        return np.array(request.session[:BATCH_MAX]), np.array(request.sequence[:BATCH_MAX])
+    sessions, sequences = b"".join(request.session), b"".join(request.sequence)
+    if max(len(sessions), len(sequences)) > varints.BYTES_MAX * BATCH_MAX:
+        raise ValueError("column is too long")
+    return varints.read(sessions), varints.read(sequences)
+
+
+def _has_sequence(state: State, sessions: Column, sequences: Column) -> bool:
+    """Return whether any row has an outcome, or may have had one that has expired."""
+    if len(sessions) != len(sequences):
+        return False
+    for session_id in work.counted(set(sessions.tolist()) - {0}):
+        session = state.sessions.sessions.get(session_id)
+        own = sequences[sessions == session_id]
+        if session is None or own.min() <= session.floor or session.outcomes.contains(own).any():
+            return True
+    return False
+
+
+def _is_known(state: State, origin: Origin) -> bool:
+    """Return whether a key or sequence number has an outcome, or may have had one that has expired."""
+    # The command does not matter here, and `OpenSession` is exempt from the limit on keys.
+    return lookup_outcome(state, CommandEnvelope(OpenSession(), origin)) is not None
