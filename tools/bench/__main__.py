@@ -16,7 +16,7 @@ from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tools.bench import guard
-from tools.bench.aged import aged
+from tools.bench.aged import aged, names
 from tools.bench.agents import agents
 from tools.bench.busy import busy
 from tools.bench.consensus import floor, raft
@@ -41,6 +41,7 @@ from tools.bench.replica import (
     failover,
     idle,
     memory,
+    refusals,
     restart,
     stall_cases,
     stalls,
@@ -76,11 +77,13 @@ BENCHES: Final[dict[str, Bench]] = {
         failover,
         idle,
         memory,
+        refusals,
         steady,
         restart,
         commands,
         catchup,
         aged,
+        names,
         placement,
         quality,
         queue,
