@@ -8,8 +8,9 @@ import itertools
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
+from tools.chaos.calls import CALL_SECONDS
 from tools.chaos.load import PROBE_AGENT, holder
+from tools.chaos.polling import lasting_problem
 from tools.chaos.report import Violation
 
 if TYPE_CHECKING:
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
     from tools.chaos.calls import Calls
 
 LEASE_SECONDS: Final = 4
-EXPIRY_SECONDS: Final = 2 * LEASE_SECONDS
-"""The time after a stall by which an abandoned lease must have expired, allowing for an election."""
 
 
 class LeaseWitness:
@@ -40,11 +39,10 @@ class LeaseWitness:
         try:
             abandoned = await self._allocate()
             yield
-            await asyncio.sleep(EXPIRY_SECONDS)
-            if not await self._renew(renewed):
+            if problem := await lasting_problem(lambda: self._check_ended(abandoned)):
+                self._report(abandoned, problem)
+            if await self._end_reason(renewed) == "LEASE_EXPIRED":
                 self._report(renewed, "expired although it was being renewed")
-            if await self._renew(abandoned):
-                self._report(abandoned, "has not expired although it was abandoned")
         finally:
             renewals.cancel()
             await asyncio.wait([renewals])
@@ -55,7 +53,7 @@ class LeaseWitness:
             workflow_id=f"lease/{next(self._jobs):06d}",
             resources={"cpu": 10},
             lease_ttl_ms=LEASE_SECONDS * 1000,
-            priority="PRIORITY_CRITICAL",  # So that nothing preempts it.
+            non_preemptible=True,
         )
         self._calls.history.add("jobs", request.workflow_id, 1)
         response = await self._calls.make(self._allocator.allocate, request)
@@ -64,15 +62,15 @@ class LeaseWitness:
     async def _keep_renewing(self, lease: dict[str, Any]) -> None:
         while True:
             await asyncio.sleep(LEASE_SECONDS / 3)
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
-                await self._renew(lease)
+            await self._calls.attempt(self._allocator.renew, allocator_pb2.RenewRequest(**lease))
 
-    async def _renew(self, lease: dict[str, Any]) -> bool:
-        try:
-            await self._calls.make(self._allocator.renew, allocator_pb2.RenewRequest(**lease))
-        except Rejected:
-            return False
-        return True
+    async def _check_ended(self, lease: dict[str, Any]) -> str:
+        return "" if await self._end_reason(lease) else "has not expired although it was abandoned"
+
+    async def _end_reason(self, lease: dict[str, Any]) -> str:
+        request = allocator_pb2.GetRequest(id=lease["allocation_id"])
+        response = await self._allocator.get(request, timeout=CALL_SECONDS)
+        return response.allocation.end_reason
 
     def _report(self, lease: dict[str, Any], problem: str) -> None:
         message = f"the lease of allocation {lease['allocation_id']} {problem}"
