@@ -31,7 +31,7 @@ T = TypeVar("T")
 _GRPC_CLEANUP_S = 10.0
 _QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
-_SERVER_FIXTURES = {"plane", "postgres_server", "redis"}
+_SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_cluster"}
 _CPU_BOUND_PATHS = (
     "tests/core/",
     "tests/conformance/",

@@ -5,7 +5,7 @@ import pytest
 from tests.compat.decisions import first_difference, recorded_logs
 
 SUBJECTS = sorted({name.rpartition("/")[0] for name in recorded_logs()})
-QUICK_SUBJECTS = ("/scenarios", "/backfill")
+QUICK_SUBJECTS = "/scenarios"
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 import raftalloc
 from tests.compat import surface
 from tests.compat.surface import LATER_RELEASES, differences
+from tests.marks import slow_after_first
 
 LOGS = surface.load("logs")
 
@@ -36,7 +37,7 @@ def test_released_records_are_hashed_and_rendered_alike(release, section):
     assert list(differences(released, section(f"{release}/records"))) == []
 
 
-@pytest.mark.parametrize("name", LOGS)
+@pytest.mark.parametrize("name", slow_after_first(LOGS))
 def test_log_produces_the_released_events_and_snapshots(name):
     """The logs use idempotency keys and sessions, and reach every snapshot section."""
     assert surface.decide_log(LOGS[name]) == surface.load("log_digests")[name]

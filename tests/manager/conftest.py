@@ -70,7 +70,9 @@ def cluster(shared_cluster: LocalCluster) -> LocalCluster:
     return shared_cluster
 
 
-@pytest.fixture(params=["embedded", pytest.param("cluster", marks=pytest.mark.cluster)])
+@pytest.fixture(
+    params=["embedded", pytest.param("cluster", marks=[pytest.mark.cluster, pytest.mark.slow])]
+)
 def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
     """Return a factory of managers that share one backend: a data directory or the cluster."""
     if request.param == "embedded":

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from tests.conftest import Run
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 Code = grpc.StatusCode
 ALLOCATE = "Allocator/Allocate"
 INT64_MAX = (1 << 63) - 1

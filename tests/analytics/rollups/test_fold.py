@@ -233,6 +233,7 @@ def year():
     return reader_for(cluster, limits=Limits(days=400, event_days=7))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("age_days", "unit_ms"), [(3, 1), (30, HOUR_MS), (200, DAY_MS)], ids=["exact", "hour", "day"]
 )
@@ -244,6 +245,7 @@ def test_an_old_period_is_rounded_to_the_resolution_that_is_kept(year, age_days,
     assert bool(result.warnings) == (unit_ms > 1)
 
 
+@pytest.mark.slow
 def test_results_report_where_retained_data_begins(year):
     result = year.query(Query(("allocated",), 0, group_by=("agent",)))
     assert result.complete_from_ms == result.first_ms == 20 * DAY_MS
@@ -255,6 +257,7 @@ def test_results_report_where_retained_data_begins(year):
     assert page.complete_from_ms == (420 - 7) * DAY_MS
 
 
+@pytest.mark.slow
 def test_a_result_with_too_many_rows_is_refused(year, monkeypatch):
     monkeypatch.setattr(reader, "ROWS_MAX", 2000)
     with pytest.raises(InvalidRequest, match="longer step"):

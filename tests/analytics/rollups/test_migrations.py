@@ -19,6 +19,7 @@ from tests.analytics.ledger_checks import assert_balanced, assert_reports_match,
 from tests.analytics.rollups.support import NO_LIMITS, MemoryChunks, fold_log, to_blocks, totals
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness
+from tests.marks import slow_after_first
 
 SHARED = "db_connections"
 UNTIL_MS = 20_000
@@ -61,8 +62,8 @@ def assert_usage_matches(fold: Fold, log, from_ms: int) -> None:
     assert totals(reader, "allocated", "kind", from_ms=from_ms, until_ms=UNTIL_MS) == used
 
 
-@pytest.mark.parametrize("restart_every", [0, 1])
-@pytest.mark.parametrize("rules", [1, RULES_VERSION])
+@pytest.mark.parametrize("restart_every", slow_after_first([1, 0]))
+@pytest.mark.parametrize("rules", slow_after_first([RULES_VERSION, 1]))
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_reports_equal_the_usage_of_the_state(scenario: str, rules: int, restart_every: int):
     log = run(scenario, rules)
@@ -72,8 +73,8 @@ def test_reports_equal_the_usage_of_the_state(scenario: str, rules: int, restart
     assert_balanced(log, 2500, UNTIL_MS)
 
 
-@pytest.mark.parametrize("rules", [1, RULES_VERSION])
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("rules", slow_after_first([RULES_VERSION, 1]))
+@pytest.mark.parametrize("scenario", slow_after_first(SCENARIOS))
 def test_a_seeded_fold_equals_the_usage_of_the_state(scenario: str, rules: int):
     log, state = run(scenario, rules), State.genesis()
     blocks = to_blocks(log)

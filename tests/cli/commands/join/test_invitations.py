@@ -14,7 +14,7 @@ from raftalloc.config.user import user_directory
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.expiry import DAY_SECONDS, system_time_s
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
