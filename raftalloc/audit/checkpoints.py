@@ -22,6 +22,7 @@ from raftalloc.security.names import REPLICA
 from raftalloc.values.times import iso_time
 
 PREFIX: Final = b'{"checkpoint":'
+CHECKPOINT_BYTES_MAX: Final = 4 << 20
 _DOMAIN: Final = b"raftalloc audit checkpoint\0"
 """Keeps these signatures apart from the key's use in TLS."""
 
@@ -99,6 +100,8 @@ class Trust:
 
 def parse(line: bytes, file_format: str) -> tuple[Body, bytes]:
     """Return a checkpoint's body and signature, without verifying them. Raises BrokenTrail."""
+    if len(line) > CHECKPOINT_BYTES_MAX:
+        raise BrokenTrail("altered", f"the checkpoint is larger than {CHECKPOINT_BYTES_MAX} bytes")
     try:
         parsed = json.loads(line)
         body, signature = parsed["checkpoint"], base64.b64decode(parsed["signature"])

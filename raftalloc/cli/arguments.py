@@ -15,7 +15,8 @@ import typer
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
-from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.cli.plain_values import NUMBER_MAX
+from raftalloc.core.model.quantities import DURATION_MS_MAX, KINDS_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.values import quantities, times
 from raftalloc.values.kinds import parse_kind
@@ -95,6 +96,13 @@ def parse_percentages(words: Sequence[str], *, field: str = "measure") -> dict[s
     return {kind: parse_percentage(text, field=field) for kind, text in amounts.items()}
 
 
+def parse_id(digits: str, *, field: str, maximum: int = NUMBER_MAX) -> int:
+    """Convert decimal digits to an ID or a log index."""
+    if len(digits) > 20 or int(digits) > maximum:
+        raise InvalidRequest(field, f"{quote(digits)} is out of range", f"use at most {maximum}")
+    return int(digits)
+
+
 def parse_duration(text: str | None, *, field: str) -> int:
     """Parse a duration such as `1h30m` into milliseconds. Return 0 for None."""
     return times.to_duration_ms(text, field=field)
@@ -110,6 +118,8 @@ def seconds_parser(minimum: float = 0) -> Callable[[str], float]:
             raise typer.BadParameter(f"{error.problem}; {error.remedy}") from None
         if seconds < minimum:
             raise typer.BadParameter(f"{text} is too short; use at least {minimum:g}s")
+        if text != "inf" and seconds * 1000 > DURATION_MS_MAX:
+            raise typer.BadParameter(f"{text} is too long; the maximum is ten years")
         return seconds
 
     return duration
@@ -178,10 +188,11 @@ def parse_devices(words: Sequence[str]) -> list[str]:
     models: list[str] = []
     for word in words:
         model, sign, number = word.partition(":")
-        if not model or (sign and not (number.isdecimal() and 1 <= int(number) <= 64)):
+        is_count = number.isdecimal() and len(number) < 10 and 1 <= int(number) <= 64
+        if not model or (sign and not is_count):
             raise InvalidRequest(
                 "devices",
-                f"{word!r} is not a valid device",
+                f"{quote(word)} is not a valid device",
                 "use MODEL or MODEL:COUNT, e.g. A100:4",
             )
         models += [model] * (int(number) if sign else 1)

@@ -38,6 +38,7 @@ from raftalloc.config import load_config, load_connection
 from raftalloc.config.user import AllocatorRecord
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.security.expiry import system_time_s
+from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -117,7 +118,7 @@ class LocalCluster:
     def find(cls, directory: Path) -> Self | None:
         """Return the cluster that was started from `directory`, or None."""
         try:
-            record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
+            record = read_small_json(directory / "run.json")
             config = record["config"]
             processes = {
                 name: Process(int(row["pid"]), int(row["started_ticks"]))

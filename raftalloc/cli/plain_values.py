@@ -1,7 +1,8 @@
-"""Convert ordinary command-line values without Typer's validators.
+"""Convert ordinary command-line values without Typer's validators, and bound every number.
 
 Typer validates with pydantic, whose import takes a quarter of a short command's time. Every unusual
-or invalid value still goes to Typer, so the results and the error messages are Typer's.
+or invalid value still goes to Typer, so the results and the error messages are Typer's. An option
+without a declared range takes 0 to `NUMBER_MAX`, which the API's 64-bit fields can hold.
 """
 
 from __future__ import annotations
@@ -13,11 +14,16 @@ from functools import partial
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
 
+import typer
+
+from raftalloc.values.text import show
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from typer.models import ParameterInfo
 
+NUMBER_MAX: Final = (1 << 63) - 1
 _NUMBERS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")}
 
 
@@ -26,7 +32,7 @@ def add_shortcuts(command: Any) -> None:
     declared = inspect.signature(command.callback).parameters if command.callback else {}
     for parameter in command.params:
         annotation = declared[parameter.name].annotation
-        if get_origin(annotation) is Annotated and parameter.callback is None:
+        if get_origin(annotation) is Annotated:
             parameter.process_value = partial(
                 _process_value, parameter, annotation, parameter.process_value
             )
@@ -36,10 +42,17 @@ def _process_value(
     parameter: Any, annotation: Any, validate: Callable[[Any, Any], Any], context: Any, value: Any
 ) -> Any:
     kind, info, *constraints = get_args(annotation)
-    if not (constraints or (parameter.required and parameter.value_is_missing(value))):
+    is_missing = parameter.required and parameter.value_is_missing(value)
+    if not (constraints or parameter.callback or is_missing):
         with suppress(ValueError):
             return _convert(value, kind, info)
-    return validate(context, value)
+    converted = validate(context, value)
+    low = 0 if info.min is None else info.min
+    for number in converted if isinstance(converted, list) else [converted]:
+        if type(number) in _NUMBERS and not low <= number <= NUMBER_MAX:
+            problem = f"{show(number)} is out of range; use {low} to {info.max or NUMBER_MAX}"
+            raise typer.BadParameter(problem, context, parameter)
+    return converted
 
 
 def _convert(value: Any, kind: Any, info: ParameterInfo) -> Any:

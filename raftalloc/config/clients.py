@@ -12,7 +12,6 @@ In order of precedence:
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from contextlib import suppress
@@ -24,6 +23,7 @@ from raftalloc.config.source import env_var_name
 from raftalloc.config.user import load_allocator_records, load_saved_connection
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
+from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -119,7 +119,7 @@ def _known_clusters() -> Iterator[tuple[Collection[str], TlsFiles | None]]:
 
 def _started_cluster(directory: Path) -> Iterator[tuple[Collection[str], TlsFiles | None]]:
     try:
-        record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
+        record = read_small_json(directory / "run.json")
         config = load_connection(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
         return

@@ -10,14 +10,13 @@ import difflib
 import gzip
 import io
 import re
-import tomllib
 import zlib
-from bisect import bisect_left
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from raftalloc.config.syntax import DEPTH_MAX, KeyPath, error_at_line
+from raftalloc.config.syntax import DEPTH_MAX, KEY_LENGTH_MAX, KeyPath, error_at_line
+from raftalloc.config.toml_reader import find_toml_line, parse_toml
 from raftalloc.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -25,15 +24,10 @@ if TYPE_CHECKING:
 
 FILE_BYTES_MAX: Final = 1 << 20
 """Applies before and after decompression."""
+_INTEGER_BITS_MAX: Final = 128
 _YAML_SUFFIXES: Final = (".yaml", ".yml", ".json")
-_FIRST_STATEMENT: Final = re.compile(r"^[ \t]*([^#\s].*)", re.MULTILINE)
+_FIRST_STATEMENT: Final = re.compile(r"^[ \t]*+([^#\s].*)", re.MULTILINE)
 _YAML_STATEMENT: Final = re.compile(r"---|\{|[\w\"'.-]+:(\s|$)")
-_LONG_DOTTED_KEY: Final = re.compile(
-    r"""(?:^|[{,])[ \t\[]{0,80}+(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){64}""",
-    re.MULTILINE,
-)
-_VALUE_LINES_MAX: Final = 32
-"""How far `find_line` searches for the start of a multi-line TOML value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +55,7 @@ class Document:
 
             document = cls(file, text, *parse_yaml(file, text))
         else:
-            document = cls(file, text, _parse_toml(file, text))
+            document = cls(file, text, parse_toml(file, text))
         document._check((), document.values)
         return document
 
@@ -81,13 +75,21 @@ class Document:
         path = _resolve(self.values, path)
         if self.lines is not None:
             return self.lines.get(path, 1)
-        return _find_toml_line(self.text, path) if path else 1
+        return find_toml_line(self.text, path) if path else 1
 
     def _check(self, path: KeyPath, value: object) -> None:
-        """Reject deep nesting, and keys that only look like the name that was meant."""
+        """Reject oversized keys and values, and keys that only look like the name that was meant."""
         if len(path) > DEPTH_MAX:
             raise self.error(path, "is nested too deeply", f"use at most {DEPTH_MAX} levels")
-        if path and any(c in path[-1] for c in "\u00a0\u200b\u2060\ufeff“”"):
+        if path and len(path[-1]) > KEY_LENGTH_MAX:
+            raise self.error(path, "is too long", f"use at most {KEY_LENGTH_MAX} characters")
+        if isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
+            raise self.error(path, "is out of range", "use a smaller number")
+        if (
+            path
+            and not path[-1].isascii()
+            and any(c in path[-1] for c in "\u00a0\u200b\u2060\ufeff“”")
+        ):
             raise self.error(path, "is not a valid key", "use plain characters")
         if isinstance(value, dict | list):
             for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
@@ -144,45 +146,6 @@ def _is_yaml(path: Path, text: str) -> bool:
     if any(suffix.lower() in _YAML_SUFFIXES for suffix in path.suffixes):
         return not statement.startswith("[")
     return bool(_YAML_STATEMENT.match(statement))
-
-
-def _parse_toml(file: str, text: str) -> dict[str, Any]:
-    too_deep = ConfigError(f"{file}: is nested too deeply; use at most {DEPTH_MAX} levels")
-    if _LONG_DOTTED_KEY.search(text):  # tomllib needs quadratic time and memory for these.
-        raise too_deep
-    try:
-        return tomllib.loads(text)
-    except RecursionError:
-        raise too_deep from None
-    except ValueError as error:
-        problem = str(error)
-        line = text.rstrip().count("\n") + 1
-        if match := re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem):
-            problem = f"{match[1]} (column {match[3]})"
-            line = int(match[2])
-        remedy = 'fix the TOML syntax: text and amounts with units need quotes, as in "8Gi"'
-        if problem.startswith(("Cannot", "Duplicate")):
-            remedy = 'set each key once, and quote subtypes, as in "disk.nvme"'
-        raise error_at_line(file, text, line, problem, remedy) from error
-
-
-def _find_toml_line(text: str, path: KeyPath) -> int:
-    """Bisect for the shortest prefix that has the key, because tomllib reports no positions."""
-    lines = text.split("\n")
-
-    def parse_prefix(count: int) -> tuple[int, Mapping[str, Any]]:
-        for end in range(count, max(0, count - _VALUE_LINES_MAX), -1):
-            try:
-                return end, tomllib.loads("\n".join(lines[:end]))
-            except tomllib.TOMLDecodeError:
-                continue
-        return max(0, count - _VALUE_LINES_MAX), {}
-
-    end = bisect_left(
-        range(len(lines) + 1), True, key=lambda n: _resolve(parse_prefix(n)[1], path) == path
-    )
-    # A multi-line value starts just after the last prefix that parses without it.
-    return parse_prefix(end - 1)[0] + 1
 
 
 def _resolve(values: object, path: KeyPath) -> KeyPath:

@@ -1,4 +1,4 @@
-"""Key paths, the nesting limit and syntax errors, shared by the TOML and YAML readers."""
+"""Key paths, size limits and syntax errors, shared by the TOML and YAML readers."""
 
 from __future__ import annotations
 
@@ -8,9 +8,20 @@ from typing import Final
 from raftalloc.errors import ConfigError
 
 DEPTH_MAX: Final = 16
+VALUES_MAX: Final = 100_000
+"""Counted after YAML aliases are expanded."""
+KEY_LENGTH_MAX: Final = 1024
 _CURLY_QUOTES: Final = "‘’“”„"
 
 KeyPath = tuple[str, ...]
+
+
+def too_deep(file: str) -> ConfigError:
+    return ConfigError(f"{file}: is nested too deeply; use at most {DEPTH_MAX} levels")
+
+
+def too_many_values(file: str) -> ConfigError:
+    return ConfigError(f"{file}: has too many values; use at most {VALUES_MAX}, or split the file")
 
 
 def error_at_line(file: str, text: str, line: int, problem: str, remedy: str) -> ConfigError:

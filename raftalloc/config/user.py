@@ -21,6 +21,7 @@ from typing import Final, Literal
 
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import Pem, TlsFiles
+from raftalloc.small_files import read_small_json
 
 _DAMAGED: Final = (ValueError, KeyError, TypeError)
 
@@ -63,7 +64,7 @@ def load_saved_connection() -> SavedConnection | None:
         # Otherwise anyone who can write to a shared home, such as /tmp, could redirect the user.
         if path.stat().st_uid not in (0, os.geteuid()):
             raise ConfigError(f"{path}: belongs to another user; set HOME to your own directory")
-        record = json.loads(path.read_bytes())
+        record = read_small_json(path)
         endpoints = record["endpoints"]
         if not (endpoints and isinstance(endpoints, list)):
             raise ValueError("no endpoints")
@@ -153,7 +154,7 @@ def load_allocator_records() -> list[AllocatorRecord]:
         for path in (user_directory() / "running").glob(f"{_host_prefix()}-*.json"):
             with suppress(OSError, *_DAMAGED):
                 stats = path.stat()
-                values = json.loads(path.read_bytes())
+                values = read_small_json(path)
                 processes = tuple((int(pid), int(ticks)) for pid, ticks in values["processes"])
                 record = AllocatorRecord(values["kind"], str(values["directory"]), processes)
                 if stats.st_uid == os.geteuid():

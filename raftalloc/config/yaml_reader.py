@@ -7,19 +7,31 @@ and lets a repeated key replace the first. Here such scalars stay text and repea
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
-from raftalloc.config.syntax import DEPTH_MAX, KeyPath, error_at_line
-from raftalloc.errors import ConfigError
+from raftalloc.config.syntax import (
+    DEPTH_MAX,
+    VALUES_MAX,
+    KeyPath,
+    error_at_line,
+    too_deep,
+    too_many_values,
+)
 
-VALUES_MAX: Final = 100_000
-"""Counted after aliases are expanded."""
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftalloc.errors import ConfigError
+
 _CONSTANTS: Final = {"true": True, "false": False, "null": None, "~": None, "": None}
 _NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?")
-_NO_BREAK_SEPARATOR: Final = re.compile(r"^ *(?:[\w.-]+: *)?\xa0", re.MULTILINE)
+_NO_BREAK_SEPARATOR: Final = re.compile(r"^ *+(?:[\w.-]++: *+)?\xa0", re.MULTILINE)
 _MERGE_KEY: Final = "<<"
+_LARGE_LENGTH: Final = 64 << 10
 
 
 def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]]:
@@ -30,10 +42,9 @@ def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]
         raise error_at_line(file, text, line, "has a no-break space", "use a plain space")
     if text.lstrip().startswith("{"):
         text = text.replace("\t", " ")  # JSON may be indented with tabs; YAML may not.
+    loader = check_yaml_size(file, text)
     try:
-        root = yaml.compose(text, yaml.BaseLoader)
-    except RecursionError:
-        raise ConfigError(f"{file}: is nested too deeply; use at most {DEPTH_MAX} levels") from None
+        root = yaml.compose(text, loader)
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise error_at_line(file, text, line, error.reason, "save it as UTF-8 text") from error
@@ -51,23 +62,70 @@ def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]
     return values or {}, builder.lines
 
 
+def check_yaml_size(file: str, text: str | bytes) -> Any:
+    """Raise ConfigError for too many values or levels, without building them. Ignores syntax errors.
+
+    Returns the loader that has read the text. libyaml is over ten times faster, but PyYAML's own scanner
+    explains errors better, and accepts a few more forms, such as `{a:}`.
+    """
+    if len(text) > _LARGE_LENGTH and yaml.__with_libyaml__:
+        with suppress(yaml.YAMLError):
+            _count_values(file, yaml.parse(text, yaml.CBaseLoader))
+            return yaml.CBaseLoader
+    with suppress(yaml.YAMLError):
+        _count_values(file, yaml.parse(text, yaml.BaseLoader))
+    return yaml.BaseLoader
+
+
+@dataclass(slots=True)
+class _Collection:
+    """An open mapping or sequence. `values_before` is the file's count at its start."""
+
+    anchor: str | None
+    is_mapping: bool
+    values_before: int
+    children: int = 0
+
+
+def _count_values(file: str, events: Iterable[yaml.Event]) -> None:
+    count = 0
+    anchor_sizes: dict[str | None, int] = {}
+    stack = [_Collection(None, False, 0)]
+    for event in events:
+        if isinstance(event, yaml.CollectionEndEvent):
+            ended = stack.pop()
+            anchor_sizes[ended.anchor] = count - ended.values_before
+        elif isinstance(event, yaml.NodeEvent):
+            parent = stack[-1]
+            parent.children += 1
+            if isinstance(event, yaml.AliasEvent):
+                if any(each.anchor == event.anchor for each in stack):
+                    raise too_deep(file)
+                count += anchor_sizes.get(event.anchor, 1)
+            elif isinstance(event, yaml.CollectionStartEvent):
+                is_mapping = isinstance(event, yaml.MappingStartEvent)
+                stack.append(_Collection(event.anchor, is_mapping, count))
+                count += 1
+            elif not (parent.is_mapping and parent.children % 2):  # Keys are not values.
+                count += 1
+            if count > VALUES_MAX:
+                raise too_many_values(file)
+            if len(stack) > DEPTH_MAX + 2:
+                raise too_deep(file)
+
+
 class _Builder:
-    """Expands a node graph within the size and depth limits."""
+    """Expands a node graph within the depth limit."""
 
     def __init__(self, file: str, text: str) -> None:
         self.lines: dict[KeyPath, int] = {}
         self._file = file
         self._text = text
-        self._count = 0
 
     def error(self, node: yaml.Node, problem: str, remedy: str) -> ConfigError:
         return error_at_line(self._file, self._text, node.start_mark.line + 1, problem, remedy)
 
     def build(self, node: yaml.Node, path: KeyPath, depth: int) -> Any:
-        self._count += 1
-        if self._count > VALUES_MAX:
-            remedy = f"use at most {VALUES_MAX}, counting each use of an alias"
-            raise self.error(node, "the file has too many values", remedy)
         if depth > DEPTH_MAX:
             raise self.error(node, "is nested too deeply", f"use at most {DEPTH_MAX} levels")
         if not node.tag.endswith((":str", ":seq", ":map")):
@@ -93,11 +151,12 @@ class _Builder:
             inner_path = path if key == _MERGE_KEY else (*path, key)
             values[key] = self.build(value_node, inner_path, depth + 1)
         merged = values.pop(_MERGE_KEY, [])
-        for defaults in merged if isinstance(merged, list) else [merged]:
+        inherited: dict[str, Any] = {}
+        for defaults in reversed(merged) if isinstance(merged, list) else [merged]:
             if not isinstance(defaults, dict):
                 raise self.error(node, "`<<` needs a mapping", "write `<<: *name`")
-            values = defaults | values
-        return values
+            inherited |= defaults
+        return inherited | values
 
     def _lacks_colon(self, key: yaml.Node, value: yaml.Node) -> bool:
         """YAML reads `{a:1}` as the key "a:1", and `{a: 0,5}` as a: 0 and the key "5"."""

@@ -8,6 +8,7 @@ from raftalloc.client.model.access import IssuedToken
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority, parse_priority
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.times import Duration, to_duration_ms
 
 
@@ -68,7 +69,9 @@ class AccessMixin(ManagerBase):
         Raises:
             Rejected: `UNKNOWN_TOKEN`.
         """
-        await self.client.access.revoke_token(access_pb2.RevokeTokenRequest(token_id=token_id))
+        await self.client.access.revoke_token(
+            access_pb2.RevokeTokenRequest(token_id=check_integer(token_id, field="token_id"))
+        )
 
     async def revoke_certificate(self, serial: str, *, reason: str = "") -> None:
         """Revoke the certificate with this hexadecimal serial number, at once and for good."""

@@ -11,7 +11,7 @@ from raftalloc.client.model.audit import AuditExport, AuditLog, AuditRecord
 from raftalloc.client.stubs.base import PAGE_SIZE
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
-from raftalloc.values.text import show
+from raftalloc.values.text import show, to_text
 from raftalloc.values.times import Duration, Timestamp, to_datetime
 
 if TYPE_CHECKING:
@@ -114,5 +114,5 @@ class AuditMixin(UsageMixin):
             until_ms=0 if until is None else max(1, await self._resolve_past_ms(until, "until")),
             principal=principal,
             kinds=[kinds] if isinstance(kinds, str) else kinds,
-            name=str(name),
+            name=to_text(name),
         )

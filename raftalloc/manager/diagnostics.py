@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.times import Timestamp, parse_index_or_time
 
 
@@ -33,7 +34,7 @@ class DiagnosticsMixin(ManagerBase):
         if isinstance(what, ResourceRequest):
             request.request.CopyFrom(what.to_message())
         else:
-            request.request_id = what
+            request.request_id = check_integer(what, field="what")
         return await self.client.allocator.explain(request)
 
     async def what_if(

@@ -15,6 +15,7 @@ from raftalloc.client.model.requests import (
     check_names,
 )
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_limits
 from raftalloc.values.times import (
     Duration,
@@ -116,7 +117,9 @@ class FleetMixin(ManagerBase):
         """
         grace_ms = to_duration_ms(deadline, field="deadline")
         request = allocator_pb2.MigrateRequest(
-            allocation_id=allocation_id, to_node_id=to, grace_ms=grace_ms
+            allocation_id=check_integer(allocation_id, field="allocation_id"),
+            to_node_id=to,
+            grace_ms=grace_ms,
         )
         return await self.client.allocator.migrate(request)
 
@@ -135,7 +138,9 @@ class FleetMixin(ManagerBase):
             Rejected: The allocation is unknown or has ended.
         """
         request = allocator_pb2.TerminateRequest(
-            allocation_id=allocation_id, reason=reason, pending_only=pending_only
+            allocation_id=check_integer(allocation_id, field="allocation_id"),
+            reason=reason,
+            pending_only=pending_only,
         )
         await self.client.allocator.terminate(request)
 

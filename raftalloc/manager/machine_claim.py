@@ -5,7 +5,6 @@ Allocators do not know each other's grants, so two of them can give out the same
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from contextlib import suppress
@@ -17,6 +16,7 @@ from raftalloc.agent.host import process_start_ticks
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.user import AllocatorRecord, load_saved_connection
 from raftalloc.errors import ConfigError
+from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,7 +71,7 @@ class MachineClaim:
 def _running_config(directory: Path) -> str:
     """Return the configuration path of the cluster that is running in `directory`, or ""."""
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-        record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
+        record = read_small_json(directory / "run.json")
         if any(process_start_ticks(row["pid"]) for row in record["replicas"].values()):
             return str(record["config"])
     return ""

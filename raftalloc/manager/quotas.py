@@ -21,7 +21,9 @@ from raftalloc.client.model.results import QuotaUsage, parents_first
 from raftalloc.client.stubs import quotas
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.kinds import parse_kind
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_limits
+from raftalloc.values.text import to_text
 from raftalloc.values.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 
 if TYPE_CHECKING:
@@ -220,7 +222,7 @@ class QuotaMixin(ManagerBase):
             agent_type=check_name(agent_type, field="agent_type", optional=True),
             amounts_unit_s={
                 parse_kind(kind, "amounts"): parse_unit_seconds(
-                    kind, str(amount), f"amounts.{kind}"
+                    kind, to_text(amount), f"amounts.{kind}"
                 )
                 for kind, amount in amounts.items()
             },
@@ -240,7 +242,7 @@ class QuotaMixin(ManagerBase):
         Raises:
             Rejected: `UNKNOWN_DELEGATION`, or `WRONG_OWNER` if another principal owns it.
         """
-        delegation_id = delegation if isinstance(delegation, int) else delegation.id
+        delegation_id = check_integer(getattr(delegation, "id", delegation), field="delegation")
         await self.client.quotas.return_budget(
             quotas_pb2.ReturnBudgetRequest(delegation_id=delegation_id)
         )

@@ -34,6 +34,7 @@ from raftalloc.security.expiry import RENEW_SECONDS
 from raftalloc.security.files import Pem
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from raftalloc.security.requirements import check_issuer
+from raftalloc.small_files import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -293,7 +294,7 @@ class CertificateAuthority:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return read_small(path)
     except FileNotFoundError as error:
         remedy = (
             "restore the CA key, or create a new CA: raftalloc certs init --force"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftalloc.errors import ConfigError
 from raftalloc.security.certificates import parse_certificates
 from raftalloc.security.files import TlsFiles
+from raftalloc.small_files import read_small
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -61,7 +62,8 @@ class HttpsCertificate:
         key = self._key
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         try:
-            info = parse_certificates(certificate.read_bytes(), str(certificate))[0]
+            info = parse_certificates(read_small(certificate), str(certificate))[0]
+            read_small(key)  # OpenSSL would search a file of any size.
             context.load_cert_chain(certificate, key, password="")
         except OSError as error:
             raise ConfigError(

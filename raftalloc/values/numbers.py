@@ -49,6 +49,15 @@ def parse_number(
     return Fraction(number) if number else Fraction(0)
 
 
+def check_integer(value: object, *, field: str, bits: int = 64) -> int:
+    """Return an integer that fits a signed protobuf field. The server checks the field's own range."""
+    if not isinstance(value, numbers.Integral):
+        raise InvalidRequest(field, f"{quote(value)} is not an integer", "use a whole number")
+    if not -(1 << bits - 1) <= int(value) < 1 << bits - 1:
+        raise InvalidRequest(field, f"{quote(value)} is out of range", "use a smaller number")
+    return int(value)
+
+
 def is_ambiguous(text: str) -> bool:
     """Return whether the mark could separate decimals or thousands, as in 1,500 and 1.500."""
     return _AMBIGUOUS.fullmatch(text) is not None

@@ -15,11 +15,16 @@ def tidy(text: str) -> str:
     return text if len(text) <= _PARSED_MAX else ""
 
 
-def show(value: object) -> str:
-    """Format a value for an error message, truncated and without control characters."""
+def to_text(value: object) -> str:
+    """Like `str`, but describe a huge integer, which Python may refuse to convert."""
     if isinstance(value, int) and abs(value) > 10**_SHOWN_MAX:
         return f"an integer of {value.bit_length()} bits"
-    text = str(value)
+    return str(value)
+
+
+def show(value: object) -> str:
+    """Format a value for an error message, truncated and without control characters."""
+    text = to_text(value)
     printable = "".join(c if c.isprintable() else "?" for c in text[:_SHOWN_MAX])
     return printable + ("..." if len(text) > _SHOWN_MAX else "")
 

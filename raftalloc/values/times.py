@@ -208,9 +208,9 @@ def parse_index_or_time(at: int | Timestamp | None, *, field: str) -> tuple[int,
     if at is None:
         return 0, 0
     if isinstance(at, int):
-        if at <= 0 or isinstance(at, bool):
+        if not 0 < at < 1 << 63 or isinstance(at, bool):
             raise InvalidRequest(
-                field, f"{at} is not a valid log index", "use an integer greater than 0"
+                field, f"{show(at)} is not a valid log index", "use a 64-bit integer greater than 0"
             )
         return at, 0
     return 0, to_epoch_ms(at, field=field, past=True)

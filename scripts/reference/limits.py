@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftalloc import small_files
 from raftalloc.api import multiplex as multiplex_api
-from raftalloc.config import document, source, syntax, yaml_reader
+from raftalloc.cli import plain_values
+from raftalloc.config import document, source, syntax
 from raftalloc.core.decide import nodes
 from raftalloc.core.model import (
     access,
@@ -24,8 +26,12 @@ from raftalloc.core.state import sessions, tombstones
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas import budgets, delegations, tree
 from raftalloc.core.state.reservations import table as reservations
+from raftalloc.integrations.kubernetes.apiserver import kubeconfig
 from raftalloc.integrations.proxy import gateway
 from raftalloc.raft import membership
+from raftalloc.replay.traces import fleet as trace_fleet
+from raftalloc.replay.traces import header, text_file
+from raftalloc.replay.traces import rows as trace_rows
 from raftalloc.server import item_counts, validation
 from raftalloc.server.convert import access as access_requests
 from raftalloc.server.convert import node_columns, placement, requests
@@ -140,8 +146,22 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "File size, in MiB": document.FILE_BYTES_MAX // MIB,
         "Files, with included ones": source.FILES_MAX,
         "Levels of nesting": syntax.DEPTH_MAX,
-        "Values in a YAML file, counting each use of an alias": yaml_reader.VALUES_MAX,
+        "Values in a file, counting each use of a YAML alias": syntax.VALUES_MAX,
+        "Characters in a key": syntax.KEY_LENGTH_MAX,
         "Nodes and providers of a new cluster": bootstrap.NODES_MAX,
+    },
+    "Traces and other tables": {
+        "Length of a line, in KiB": text_file.LINE_LENGTH_MAX // 1024,
+        "Mean length of the lines, in KiB": text_file.MEAN_LINE_LENGTH_MAX // 1024,
+        "Columns": header.COLUMNS_MAX,
+        "Expansion ratio of a gzipped file": text_file.EXPANSION_MAX,
+        "Invalid rows, if they are the majority": trace_rows.INVALID_ROWS_MAX,
+        "Nodes": trace_fleet.NODES_MAX,
+    },
+    "Other input": {
+        "Certificate, invitation or `what-if` file, in MiB": small_files.SMALL_BYTES_MAX // MIB,
+        "Kubeconfig, in MiB": kubeconfig.FILE_BYTES_MAX // MIB,
+        "Bits of a numeric option without a stated range": plain_values.NUMBER_MAX.bit_length(),
     },
 }
 

@@ -49,7 +49,7 @@ def test_plain_values_are_converted_as_by_typer():
     for command in (each for loaded in load_all().values() for each in walk(loaded)):
         context = typer.Context(command)
         for parameter in command.params:
-            words = ["", "0", "007", "1.5", "-1", "70000", "9" * 18, "nan", "low", "é"]
+            words = ["", "0", "007", "1.5", "70000", "9" * 18, "low", "é"]
             is_list = parameter.multiple or parameter.nargs == -1
             values = [[], *([word] for word in words)] if is_list else words
             for value in [None, parameter.default, *values]:

@@ -40,6 +40,14 @@ INVALID = {
     "deep.yaml": ("a:\n" + "- " * 5_000, "nested too deeply"),
     "deep.toml": ("a = " + "[" * 5_000, "nested too deeply"),
     "dotted.toml": ("a." * 100_000 + "a = 1", "nested too deeply"),
+    "escaped.toml": ('"\\"".' + "a." * 20_000 + "a = 1", "nested too deeply"),
+    "indented.toml": (" " * 100 + "[" + "'a' . " * 20_000 + "a]", "nested too deeply"),
+    "values.toml": ("a = [" + "1," * 500_000 + "]", "too many values"),
+    "values.yaml": ("a: [" + "1," * 500_000 + "]", "too many values"),
+    "deep.json": ('{"a":' * 200_000, "nested too deeply"),
+    "hex.toml": ("a = 0x" + "f" * 5_000, ":1: a: is out of range"),
+    "long-key.toml": ("a = 1\n" + "k" * 2_000 + " = 1", ":2: k+: is too long"),
+    "large.yaml": ("# é\n" * 20_000 + "a: {b:1}\n", ":20001: 'b:1' is read as a key without"),
     "large.gz": (gzip.compress(b"#" * (2 << 20)), "larger than"),
     "cut.gz": (gzip.compress(b"a = 1")[:-9], "damaged gzip"),
 }
@@ -63,6 +71,31 @@ def test_errors_name_the_cause(tmp_path, name):
     data, message = INVALID[name]
     with pytest.raises(ConfigError, match=message):
         read(tmp_path / name, data)
+
+
+def test_toml_lines_are_found_past_strings_and_comments(tmp_path):
+    lines = [
+        "a = '''",
+        "[x] = " + "y." * 40 + "''' # [",
+        "b = [",
+        *['  "]\\"",'] * 50,
+        "]",
+        '[[t."="]]',
+        "[x]",
+        "c.d = {e = 1}",
+    ]
+    document = read(tmp_path / "f.toml", "\n".join(lines))
+    paths = [("a",), ("b",), ("t", "="), ("x",), ("x", "c"), ("x", "c", "d", "e")]
+    assert list(map(document.find_line, paths)) == [1, 3, 55, 56, 57, 57]
+
+
+@pytest.mark.parametrize(
+    "text", ["é: &a {x: off, y: '1', z: , w: 010}\nb: {<<: [*a, {x: 2, v: 3}]}\nc:\n", "a: {b:}\n"]
+)
+def test_large_yaml_is_read_like_small_yaml(tmp_path, text):
+    small = read(tmp_path / "small.yaml", text)
+    large = read(tmp_path / "large.yaml", text + "# comment\n" * 10_000)
+    assert (large.values, large.lines) == (small.values, small.lines)
 
 
 def test_ambiguous_yaml_scalars_stay_text(tmp_path):

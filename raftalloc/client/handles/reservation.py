@@ -8,6 +8,7 @@ from raftalloc.api.v1 import reservations_pb2
 from raftalloc.client.model.requests import Priority, check_int
 from raftalloc.client.model.reservations import Occurrence
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.numbers import parse_number
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
 
@@ -21,8 +22,10 @@ if TYPE_CHECKING:
 
 async def find_id(client: Client, reference: int | str) -> int:
     """Return the ID for an ID, a `NAME` or a `QUOTA/NAME`. Raises Rejected or InvalidRequest."""
-    if isinstance(reference, int) or reference.isdecimal():
-        return check_int(int(reference), "reservation", 1, (1 << 63) - 1)
+    if isinstance(reference, str) and reference.isdecimal():
+        reference = int(parse_number(reference, field="reservation"))
+    if not isinstance(reference, str):
+        return check_int(reference, "reservation", 1, (1 << 63) - 1)
     listed = await client.reservations.list(reservations_pb2.ListReservationsRequest())
     named = {f"{each.agent_type}/{each.name}": each for each in listed.reservations if each.name}
     found = [key for key, each in named.items() if reference in (key, each.name)]

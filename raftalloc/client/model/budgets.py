@@ -39,6 +39,7 @@ from raftalloc.values.numbers import parse_percentage, remove_noise, split_unit
 from raftalloc.values.prices import parse_money
 from raftalloc.values.quantities import is_rate
 from raftalloc.values.rates import PERIOD_MS_MAX, parse_count, parse_rate
+from raftalloc.values.text import to_text
 from raftalloc.values.times import HOUR_MS, exact_ms, to_datetime, to_period_ms
 
 if TYPE_CHECKING:
@@ -255,7 +256,7 @@ def build_spending_adjustment(
 ) -> quotas_pb2.AdjustSpendingRequest:
     """Convert a signed amount such as `-32.5` or `+2h`, or raise `InvalidRequest`."""
     kind = parse_budget_kind(kind, "kind")
-    text = str(amount).strip()
+    text = to_text(amount).strip()
     is_credit = text.startswith("-")
     unit_s = parse_unit_seconds(kind, text[1:] if is_credit else text.removeprefix("+"), "amount")
     if not isinstance(reason, str) or not reason.strip() or not reason.isprintable():

@@ -11,8 +11,10 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_enum
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_resources
 from raftalloc.values.selectors import OPERATORS, parse_selector
+from raftalloc.values.text import quote
 
 
 class GangLayout(IntEnum):
@@ -165,7 +167,10 @@ class Terms:
         """
         return types_pb2.Terms(
             pool=check_name(self.pool, field="terms.pool", optional=True),
-            scorers=dict(self.scorers),
+            scorers={
+                name: check_integer(weight, field="terms.scorers")
+                for name, weight in dict(self.scorers).items()
+            },
             tolerations=[
                 types_pb2.Terms.Toleration(key=each.key, values=list(each.values))
                 for each in self.tolerations
@@ -176,7 +181,7 @@ class Terms:
                     key=each.key,
                     label_key=_check_label(each.label, f"terms.spread[{row}]")[0],
                     label_value=each.label[1],
-                    max_skew=each.max_skew,
+                    max_skew=check_integer(each.max_skew, field=f"terms.spread[{row}].max_skew"),
                     soft=each.soft,
                 )
                 for row, each in enumerate(self.spread)
@@ -197,7 +202,7 @@ class Terms:
                 )
                 for each in self.alternatives
             ],
-            gang_min=self.gang_min,
+            gang_min=check_integer(self.gang_min, field="terms.gang_min"),
             gang_layout=types_pb2.Terms.GangLayout.ValueType(
                 parse_enum(GangLayout, self.gang_layout, field="terms.gang_layout")
             ),
@@ -221,7 +226,9 @@ def _role_message(role: GangRole, path: str) -> types_pb2.Terms.GangRole:
         example = 'GangRole(2, {"gpu": 8}, constraints="zone=eu")'
         raise InvalidRequest(path, "is not a valid role", f"for example, {example}")
     message = types_pb2.Terms.GangRole(
-        count=role.count, resources=parse_resources(role.resources), gpu_models=role.gpu_models
+        count=check_integer(role.count, field=f"{path}.count"),
+        resources=parse_resources(role.resources),
+        gpu_models=role.gpu_models,
     )
     for each in role.tolerations:
         message.tolerations.add(key=each.key, values=each.values)
@@ -240,7 +247,7 @@ def check_providers(value: object, field: str) -> list[str]:
 
 def check_subpriority(value: int | None, field: str = "terms.subpriority") -> int | None:
     if value is not None and not (type(value) is int and -(1 << 31) <= value < 1 << 31):
-        raise InvalidRequest(field, f"{value!r:.40} is not valid", "use a signed 32-bit integer")
+        raise InvalidRequest(field, f"{quote(value)} is not valid", "use a signed 32-bit integer")
     return value
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
-from raftalloc.values.numbers import parse_thousandths
+from raftalloc.values.numbers import check_integer, parse_thousandths
 from raftalloc.values.settings import (
     QUEUE_BOUNDS,
     Backfill,
@@ -18,6 +18,7 @@ from raftalloc.values.settings import (
     Reset,
     choice_names,
 )
+from raftalloc.values.text import quote
 from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
@@ -115,8 +116,8 @@ def build_set_queue_request(
         backfill=_enum_value("backfill", backfill, Backfill),
         preemption=_enum_value("preemption", preemption, Preemption),
         reclaim=_enum_value("reclaim", reclaim, Reclaim),
-        backfill_depth=backfill_depth,
-        preemptions_per_hour=preemptions_per_hour,
+        backfill_depth=_check_count("backfill_depth", backfill_depth),
+        preemptions_per_hour=_check_count("preemptions_per_hour", preemptions_per_hour),
         reset=_enum_value("reset", reset, Reset),
         past_weight=None if past_weight is None else parse_weight(past_weight, field="past_weight"),
         cpu_threshold=_check_threshold("cpu_threshold", cpu_threshold),
@@ -135,12 +136,16 @@ def build_set_queue_request(
     return request
 
 
+def _check_count(field: str, count: int | None) -> int | None:
+    return None if count is None else check_integer(count, field=field)
+
+
 def _check_threshold(field: str, percent: int | None) -> int | None:
     if percent is None:
         return None
     low, high = QUEUE_BOUNDS[field]
     if isinstance(percent, bool) or percent not in range(low, high + 1):
-        problem = f"{percent!r:.40} is not a whole percentage"
+        problem = f"{quote(percent)} is not a whole percentage"
         raise InvalidRequest(field, problem, "use 1 to 100, such as 80, or 0 to turn it off")
     return int(percent)
 

@@ -18,7 +18,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
 from raftalloc.values.quantities import parse_limits
-from raftalloc.values.text import show
+from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
@@ -241,10 +241,10 @@ def _parse_name(field: str, value: Any) -> str:
 def _parse_count(value: Any, *, field: str) -> int | None:
     if isinstance(value, str) and value.isdecimal() and len(value) <= 18:
         return int(value)
-    if value is None or (type(value) is int and value >= 0):
+    if value is None or (type(value) is int and 0 <= value < 1 << 63):
         return value
     raise InvalidRequest(
-        field, f"{value!r:.40} is not a valid allocation count", "use an integer, 0 or more"
+        field, f"{quote(value)} is not a valid allocation count", "use a 64-bit integer, 0 or more"
     )
 
 

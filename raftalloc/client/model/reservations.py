@@ -11,7 +11,7 @@ from raftalloc.client.model import requests
 from raftalloc.client.model.names import check_name
 from raftalloc.errors import InvalidRequest
 from raftalloc.values import reservation_options
-from raftalloc.values.text import quote
+from raftalloc.values.text import quote, to_text
 from raftalloc.values.times import to_duration_ms, to_epoch_ms
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def complete_request(
 
 
 def _parse_node_count(nodes: object, field: str) -> int:
-    text = str(nodes)
+    text = to_text(nodes)
     if text.isdecimal() and len(text) < 10 and 1 <= int(text) <= reservation_options.NODES_MAX:
         return int(text)
     remedy = f"use 1 to {reservation_options.NODES_MAX}, or all"

@@ -12,6 +12,7 @@ from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import parse_kind
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.prices import PICO, parse_price
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import to_datetime, to_epoch_ms
@@ -142,9 +143,11 @@ def build_report_request(
     """
     return ledger_pb2.ReportRequest(
         by=by,
-        from_ms=since if isinstance(since, int) else to_epoch_ms(since, field="since", past=True),
-        until_ms=_until_ms(until),
-        level=level,
+        from_ms=check_integer(since, field="since")
+        if isinstance(since, int)
+        else to_epoch_ms(since, field="since", past=True),
+        until_ms=check_integer(_until_ms(until), field="until"),
+        level=check_integer(level, field="level", bits=32),
         rates=parse_rates(rates or {}),
         billing=billing,
     )

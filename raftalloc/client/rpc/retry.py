@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -63,6 +64,7 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -578,9 +580,9 @@ async def long_poll_backoff(failures: int) -> None:
 def check_timeout(seconds: float) -> float:
     """Return a positive, finite timeout, or raise `InvalidRequest`."""
     number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
-    if not number or not 0 < seconds < float("inf"):
+    if not number or not 0 < seconds <= sys.float_info.max:
         raise InvalidRequest(
-            "timeout", f"{seconds!r} is not a positive number of seconds", "e.g. 10.0"
+            "timeout", f"{quote(seconds)} is not a positive number of seconds", "e.g. 10.0"
         )
     return float(seconds)
 

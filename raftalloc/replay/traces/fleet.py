@@ -72,6 +72,8 @@ def _from_file(path: str, warn: Warn) -> list[NodeSpec]:
                     "use unique node ids",
                 )
             nodes.append(spec)
+            if len(nodes) > NODES_MAX:
+                raise InvalidRequest(path, f"has more than {NODES_MAX} nodes", "use fewer rows")
     table.report(warn)
     return nodes
 

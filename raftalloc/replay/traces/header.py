@@ -14,6 +14,7 @@ from raftalloc.values.keywords import suggest
 from raftalloc.values.text import quote
 
 HEADER_LINES_MAX: Final = 50
+COLUMNS_MAX: Final = 2000
 SEPARATORS: Final = ",;\t| "
 _PUNCTUATION: Final = re.compile(r"[\W_]+")
 
@@ -98,6 +99,8 @@ def _candidates(lines: Sequence[str], schemas: Sequence[Schema]) -> Iterator[Hea
             schema = replace(known, quoted=True) if '"' in line else known
             for separator in SEPARATORS:
                 cells = next(schema.split([line], separator))
+                if len(cells) > COLUMNS_MAX:
+                    continue
                 folded = [_fold(cell) for cell in cells]
                 columns = {
                     name: cells.index(name) if name in cells else folded.index(_fold(name))

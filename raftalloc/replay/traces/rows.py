@@ -23,6 +23,8 @@ ODD_ROWS_MAX: Final = 10
 """Invalid rows that are named, and that a file may have even if they exceed a tenth of it."""
 MILLISECONDS_MAX: Final = 1 << 50
 """Upper bound on trace times: beyond any real trace, yet safe from int64 overflow."""
+INVALID_ROWS_MAX: Final = 10_000
+"""Reading stops once this many rows, and most rows so far, are invalid."""
 _PLAIN_SECONDS: Final = re.compile(r"([0-9]{1,12})(?:\.([0-9]{1,3}))?")
 _DATE: Final = re.compile(r"-.*-|/.*/|^[0-9]+\.[0-9]{1,2}\.[0-9]|\b[12][0-9]{3},? [0-9]+:")
 """Includes forms that are not accepted, so that their error is about a time."""
@@ -57,6 +59,14 @@ class Table:
         self.invalid_count += 1
         if len(self.invalid) < ODD_ROWS_MAX:
             self.invalid.append(error)
+        if self.invalid_count > max(self.valid_count, INVALID_ROWS_MAX):
+            raise self._too_many_invalid()
+
+    def _too_many_invalid(self) -> InvalidRequest:
+        first = self.invalid[0]
+        count = self.invalid_count
+        share = f" ({count} of {count + self.valid_count} rows are invalid)" if count > 1 else ""
+        return InvalidRequest(first.field, first.problem + share, first.remedy)
 
     def parse_valid(
         self, rows: Iterable[Row], parse: Callable[[Row], Parsed | None]
@@ -78,9 +88,7 @@ class Table:
         count = self.invalid_count
         total = self.invalid_count + self.valid_count
         if count > min(self.valid_count, max(ODD_ROWS_MAX, total // 10)):
-            first = self.invalid[0]
-            share = f" ({count} of {total} rows are invalid)" if count > 1 else ""
-            raise InvalidRequest(first.field, first.problem + share, first.remedy)
+            raise self._too_many_invalid()
         for error in self.invalid:
             warn(f"{error.field}: skipped the row: {error.problem}")
         if count > len(self.invalid):

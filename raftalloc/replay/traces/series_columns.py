@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.header import SEPARATORS, Schema
+from raftalloc.replay.traces.header import COLUMNS_MAX, SEPARATORS, Schema
 from raftalloc.values.text import show
 
 _TIME_NAME: Final = re.compile(
@@ -61,7 +61,9 @@ def _find_examples(sample: Sequence[str]) -> dict[str, str]:
     for separator in SEPARATORS:
         rows = [next(_ANY.split([line], separator)) for line in lines]
         for line, (names, cells) in enumerate(pairwise(rows)):
-            is_header = len(names) == len(cells) and not any(map(_NUMERIC.fullmatch, names))
+            is_header = len(names) == len(cells) <= COLUMNS_MAX and not any(
+                map(_NUMERIC.fullmatch, names)
+            )
             if is_header and any(map(_NUMERIC.fullmatch, cells)):
                 found.append(
                     (line, {name: cell for name, cell in zip(names, cells, strict=True) if name})

@@ -19,6 +19,12 @@ Warn = Callable[[str], None]
 log_warning: Final[Warn] = logging.getLogger(__name__).warning
 
 LINE_LENGTH_MAX: Final = 1 << 20
+MEAN_LINE_LENGTH_MAX: Final = 16 << 10
+"""Applies beyond the first `_UNCHECKED_LENGTH`, and bounds the lines that a reader holds at once."""
+EXPANSION_MAX: Final = 200
+"""Real traces compress far less. Each line also counts `_LINE_COST`, because parsing an empty one takes time."""
+_LINE_COST: Final = 8
+_UNCHECKED_LENGTH: Final = 2 << 20
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a zip archive or a spreadsheet",
     b"\xd0\xcf\x11\xe0": "an Excel workbook",
@@ -29,18 +35,33 @@ _UNSUPPORTED: Final = {
 }
 
 
+class _CountingReader:
+    """Counts the bytes read, which `tell` cannot do for a pipe."""
+
+    def __init__(self, file: io.BufferedReader) -> None:
+        self._file = file
+        self.seek = file.seek
+        self.count = 0
+
+    def read(self, size: int, /) -> bytes:
+        data = self._file.read(size)
+        self.count += len(data)
+        return data
+
+
 @contextmanager
 def open_lines(path: str, warn: Warn) -> Iterator[Iterator[str]]:
     """Provide a lazy iterator over the lines. Raise InvalidRequest if the file is unreadable."""
     try:
         with open(path, "rb") as file:
-            data = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+            packed = _CountingReader(file) if file.peek(2).startswith(b"\x1f\x8b") else None
+            data = gzip.GzipFile(fileobj=packed) if packed else file
             start = data.peek(4)[:4]
             if start in _UNSUPPORTED:
                 remedy = "unpack it or export it as CSV; only gzip is read directly"
                 raise InvalidRequest(path, f"is {_UNSUPPORTED[start]}", remedy)
             with io.TextIOWrapper(data, _detect_encoding(start), "surrogateescape") as text:
-                yield _read_lines(path, text.readline, warn)
+                yield _decode_lines(path, _read_lines(path, text.readline, packed), warn)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise InvalidRequest(
             path, "is a damaged gzip file", "download or compress it again"
@@ -59,11 +80,27 @@ def _detect_encoding(start: bytes) -> str:
     return {0: "utf-16-be", 1: "utf-16-le"}.get(start.find(0), "utf-8")
 
 
-def _read_lines(path: str, readline: Callable[[int], str], warn: Warn) -> Iterator[str]:
-    warned = False
+def _read_lines(
+    path: str, readline: Callable[[int], str], packed: _CountingReader | None
+) -> Iterator[str]:
+    length = count = 0
     while line := readline(LINE_LENGTH_MAX):
         if len(line) == LINE_LENGTH_MAX or "\0" in line:
             raise InvalidRequest(path, "has binary data or a line over 1 MiB", "check the path")
+        count += 1
+        length += len(line) + _LINE_COST
+        excess = length - _UNCHECKED_LENGTH
+        if excess > count * MEAN_LINE_LENGTH_MAX:
+            raise InvalidRequest(path, "has lines of over 16 KiB on average", "check the path")
+        if packed and excess > packed.count * EXPANSION_MAX:
+            remedy = "check the path, or unpack the file first"
+            raise InvalidRequest(path, "expands too much for a gzipped table", remedy)
+        yield line
+
+
+def _decode_lines(path: str, lines: Iterator[str], warn: Warn) -> Iterator[str]:
+    warned = False
+    for line in lines:
         try:
             line.encode()
         except UnicodeEncodeError:

@@ -42,9 +42,10 @@ Quick = Annotated[
     bool,
     typer.Option("--quick", help="Run for under a minute, at about 11,000 allocations a minute."),
 ]
-Nodes = Annotated[int, typer.Option(min=20, help="Number of nodes to register.")]
+Nodes = Annotated[int, typer.Option(min=20, max=100_000, help="Number of nodes to register.")]
 Agents = Annotated[
-    int | None, typer.Option(min=5, help="Number of agents (default: 200, or 100 with --quick).")
+    int | None,
+    typer.Option(min=5, max=100_000, help="Number of agents (default: 200, or 100 with --quick)."),
 ]
 Seconds = Annotated[
     float | None,

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.cli import output
+from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
@@ -59,7 +59,7 @@ def explain(
             )
         request = _parse_event(event)
     elif len(words) == 1 and words[0].isdecimal():
-        request = allocator_pb2.ExplainRequest(request_id=int(words[0]))
+        request = allocator_pb2.ExplainRequest(request_id=arguments.parse_id(words[0], field="ID"))
     else:
         request = allocator_pb2.ExplainRequest(request=build_request(words, options))
     request.at_index, request.at_time_ms = moment.resolve(connection)
@@ -77,10 +77,13 @@ def show_explanation(connection: Connection, request: allocator_pb2.ExplainReque
 def _parse_event(text: str) -> allocator_pb2.ExplainRequest:
     """Parse `4711/2` or `4711.2` as event 2 of log index 4711."""
     index, _, sequence = text.replace(".", "/").partition("/")
-    if not index.isdecimal() or not (sequence or "0").isdecimal() or not int(index):
+    if not index.isdecimal() or not (sequence or "0").isdecimal() or not index.strip("0"):
         remedy = "use INDEX/N as shown by `raftalloc events read`, e.g. 4711/2"
         raise InvalidRequest("event", f"{text!r} is not a valid event position", remedy)
-    return allocator_pb2.ExplainRequest(event_index=int(index), event_sequence=int(sequence or "0"))
+    return allocator_pb2.ExplainRequest(
+        event_index=arguments.parse_id(index, field="event"),
+        event_sequence=arguments.parse_id(sequence or "0", field="event", maximum=(1 << 31) - 1),
+    )
 
 
 def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:

@@ -140,7 +140,7 @@ async def run_evaluation(
 def _parse_since(since: str, now_ms: int) -> tuple[int, int]:
     """Parse `--since` into `(index, time_ms)`. Durations count back from `now_ms`."""
     if not since or since.isdecimal():
-        return int(since or "0"), 0
+        return arguments.parse_id(since or "0", field="since"), 0
     return 0, arguments.parse_past_time(since, field="since", now_ms=now_ms)
 
 

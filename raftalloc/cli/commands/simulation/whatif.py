@@ -55,6 +55,7 @@ from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
+from raftalloc.small_files import SMALL_BYTES_MAX, read_small
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -129,10 +130,15 @@ def what_if(
 
 def _read_lines(file: str) -> list[str]:
     """Read lines from a file, or from stdin for `-`."""
-    if file == "-":
-        return sys.stdin.read().splitlines()
     try:
-        return Path(file).read_text(encoding="utf-8").splitlines()
+        content = (
+            sys.stdin.buffer.read(SMALL_BYTES_MAX + 1) if file == "-" else read_small(Path(file))
+        )
+        if len(content) > SMALL_BYTES_MAX:
+            raise InvalidRequest(
+                "file", f"is larger than {SMALL_BYTES_MAX} bytes", "use fewer steps"
+            )
+        return content.decode("utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidRequest("file", f"{file}: {error}", "pass a readable text file") from error
 

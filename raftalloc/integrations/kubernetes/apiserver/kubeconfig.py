@@ -8,8 +8,11 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
+from raftalloc.config.yaml_reader import check_yaml_size
 from raftalloc.errors import ConfigError
+from raftalloc.small_files import read_small
 
+FILE_BYTES_MAX: Final = 4 << 20
 _FILE_KEYS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 
 
@@ -23,7 +26,7 @@ class Context(NamedTuple):
 def read_current_context(paths: str) -> Context:
     """Read files that are listed as in KUBECONFIG. The first definition of each name wins."""
     files = [Path(path).expanduser().absolute() for path in paths.split(os.pathsep) if path]
-    documents = {file: yaml.safe_load(file.read_bytes()) or {} for file in files if file.exists()}
+    documents = {file: _read(file) for file in files if file.exists()}
     if not documents:
         raise ConfigError("no such file")
 
@@ -42,6 +45,12 @@ def read_current_context(paths: str) -> Context:
     if "server" not in cluster:
         raise ConfigError("the current cluster has no server")
     return Context(cluster, find("user", context["user"]) if "user" in context else {})
+
+
+def _read(file: Path) -> Any:
+    content = read_small(file, FILE_BYTES_MAX)
+    check_yaml_size(file.name, content)
+    return yaml.safe_load(content) or {}
 
 
 def _resolve_paths(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
