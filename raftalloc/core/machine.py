@@ -27,9 +27,9 @@ from raftalloc.core.decide import allocations, costs, nodes, operations, recover
 from raftalloc.core.decide.access import change_access
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.audit import record_call
-from raftalloc.core.decide.bindings import rebind, replace_victims
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration.moves import migrate
+from raftalloc.core.decide.node_assignments import rebind, replace_victims
 from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.pools import definitions as pools
 from raftalloc.core.decide.pools import scaling
@@ -52,7 +52,6 @@ from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.model import throttle
 from raftalloc.core.model.access import AccessCommand
 from raftalloc.core.model.audit import RecordCall
-from raftalloc.core.model.bindings import Rebind, ReplaceVictims
 from raftalloc.core.model.commands import (
     AdjustSpending,
     Allocate,
@@ -92,6 +91,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.costs import ReportUse, SetPrices
 from raftalloc.core.model.events import Event, EventRecord
+from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
 from raftalloc.core.model.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.pools import (
     AbandonOrder,

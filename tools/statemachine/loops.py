@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from raftalloc.core.machine import SETTLED
 from raftalloc.core.model import events as e
-from raftalloc.core.model.bindings import ReplaceVictims
 from raftalloc.core.model.commands import Entry
+from raftalloc.core.model.node_assignments import ReplaceVictims
 from raftalloc.core.model.quota_spec import QuotaOverrun, QuotaPassed
 
 PREEMPTIONS_MAX = 3

@@ -16,8 +16,8 @@ from raftalloc.core.model import (
     access,
     adjustments,
     audit,
-    bindings,
     costs,
+    node_assignments,
     node_layers,
     periods,
     pools,
@@ -364,15 +364,17 @@ class Workload:
             )
         return terms
 
-    def rebind(self) -> bindings.Rebind:
+    def rebind(self) -> node_assignments.Rebind:
         demand = tuple(each for each in self.demand() if self.state.kinds.scope(each[0]) == NODE)
-        node_id, running = self.pick(bindings.UNPLACED, *NODES), (self.allocation()[0],)
-        return bindings.Rebind(*self.allocation(), node_id, self.pick((), (), demand), running)
+        node_id, running = self.pick(node_assignments.UNPLACED, *NODES), (self.allocation()[0],)
+        return node_assignments.Rebind(
+            *self.allocation(), node_id, self.pick((), (), demand), running
+        )
 
-    def replace_victims(self) -> bindings.ReplaceVictims:
+    def replace_victims(self) -> node_assignments.ReplaceVictims:
         table, tried = self.state.allocations, [self.allocation() for _ in range(8)]
         victims = {each for preemptor in table.victims for each in table.victim_ids(preemptor)}
-        return bindings.ReplaceVictims(*max(tried, key=lambda each: each[0] in victims))
+        return node_assignments.ReplaceVictims(*max(tried, key=lambda each: each[0] in victims))
 
     def cancel(self) -> c.Cancel:
         request_id = self.any_id(self.state.queue.requests)
@@ -722,8 +724,8 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     c.Renew: (25, lambda w: c.Renew(*w.allocation(), w.period_or_zero())),
     c.Release: (60, lambda w: c.Release(*w.allocation())),
     c.RenewWait: (10, Workload.renew_wait),
-    bindings.Rebind: (20, Workload.rebind),
-    bindings.ReplaceVictims: (8, Workload.replace_victims),
+    node_assignments.Rebind: (20, Workload.rebind),
+    node_assignments.ReplaceVictims: (8, Workload.replace_victims),
     c.Cancel: (15, Workload.cancel),
     c.Resize: (15, lambda w: c.Resize(*w.allocation(), w.demand())),
     c.Migrate: (

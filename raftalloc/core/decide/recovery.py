@@ -14,7 +14,6 @@ from typing import Final
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.migration.moves import build_stayed_event
 from raftalloc.core.model import rejections
-from raftalloc.core.model.bindings import Rebind, ReplaceVictims
 from raftalloc.core.model.commands import (
     Allocate,
     Command,
@@ -26,6 +25,7 @@ from raftalloc.core.model.commands import (
     Resize,
 )
 from raftalloc.core.model.events import Event
+from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
 from raftalloc.core.model.pools import MoveNodes, ScalePool
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.recovery import SchedulingPaused, SchedulingResumed

@@ -16,8 +16,8 @@ from typing import Final
 
 from raftalloc.core.model import (
     access,
-    bindings,
     costs,
+    node_assignments,
     operations,
     pools,
     recovery,
@@ -599,8 +599,8 @@ Command = (
     | operations.RecordBackup
     | access.ClaimNodes
     | throttle.DropClaims
-    | bindings.Rebind
-    | bindings.ReplaceVictims
+    | node_assignments.Rebind
+    | node_assignments.ReplaceVictims
     | CloseSession
     | AdjustSpending
 )

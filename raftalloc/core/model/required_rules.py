@@ -13,9 +13,9 @@ from typing import Any, Final
 from raftalloc.core.model import (
     access,
     audit,
-    bindings,
     commands,
     costs,
+    node_assignments,
     operations,
     pools,
     recovery,
@@ -59,7 +59,7 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     ),
     RULES_3: (
         commands.MergeNode, commands.RenewWait, access.ClaimNodes,
-        throttle.DropClaims, bindings.Rebind, bindings.ReplaceVictims,
+        throttle.DropClaims, node_assignments.Rebind, node_assignments.ReplaceVictims,
         operations.ConfirmTime, operations.RecordBackup,
     ),
     RULES_4: (commands.CloseSession, commands.AdjustSpending,),

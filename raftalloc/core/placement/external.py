@@ -13,7 +13,6 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import (
     CORDONED,
     Event,
@@ -21,6 +20,7 @@ from raftalloc.core.model.events import (
     NodeRemoved,
     NodeStateChanged,
 )
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.state.root import State
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.fleet.matrix import weighted_score

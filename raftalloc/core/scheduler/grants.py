@@ -6,7 +6,6 @@ from collections.abc import Generator
 from dataclasses import replace
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import (
     Event,
     Granted,
@@ -14,6 +13,7 @@ from raftalloc.core.model.events import (
     QuotaSet,
     WorkloadSet,
 )
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.saved_request import NO_REQUEUE, build_saved_request
 from raftalloc.core.placement.fragmentation import typical_shapes

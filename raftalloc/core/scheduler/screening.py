@@ -109,7 +109,7 @@ def _stays_below_ceilings(state: State, slots: Column, rows: list[int]) -> Mask:
     """Return a `(rows, slots)` mask of the buckets whose shortest request exceeds no ceiling of a node."""
     buckets = state.queue.buckets
     requests = state.queue.requests
-    plans_by_row = [_binding_plans(state, row) for row in rows]
+    plans_by_row = [_respected_plans(state, row) for row in rows]
     owner_ids = [plan.event.request_id for plans in plans_by_row for plan in plans]
     owner_slots = np.array([requests[owner_id].slot for owner_id in owner_ids], np.int64)
     tiers = ranking.slot_tiers(state, np.concatenate([slots, owner_slots]))
@@ -139,7 +139,7 @@ def _stays_below_ceilings(state: State, slots: Column, rows: list[int]) -> Mask:
     return lasts
 
 
-def _binding_plans(state: State, row: int) -> list[PlannedStart]:
+def _respected_plans(state: State, row: int) -> list[PlannedStart]:
     """Return plans on a node that bind by rank and duration alone; see `backfill.protected_starts`."""
     settings = state.queue.settings
     may_evict = settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
-from raftalloc.core.model.bindings import Rebind, ReplaceVictims
 from raftalloc.core.model.commands import (
     ORDER_NAMES,
     POLICY_NAMES,
@@ -47,6 +46,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
     Withdrawn,
 )
+from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
 from raftalloc.core.model.pools import CREATE, SetPool
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA

@@ -18,10 +18,10 @@ from raftalloc.api import node_values
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import commands, node_layers
-from raftalloc.core.model.bindings import UNCHECKED_AMOUNT_MAX
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.constraints import COMPARISONS, find_contradiction, parse_decimal
+from raftalloc.core.model.node_assignments import UNCHECKED_AMOUNT_MAX
 from raftalloc.core.model.placement_spec import GangRole
 from raftalloc.core.model.quantities import (
     ATTRIBUTES_MAX,

@@ -28,8 +28,8 @@ from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import (
     access,
-    bindings,
     costs,
+    node_assignments,
     pools,
     quotas,
     requests,
@@ -138,11 +138,11 @@ def _set_queue_response(
 # Not annotated, so that mypy checks each row's functions against its own request type.
 _ROWS: Final = (
     WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate),
-    WriteRpc(allocator_pb2.RebindRequest, bindings.parse_rebind),
+    WriteRpc(allocator_pb2.RebindRequest, node_assignments.parse_rebind),
     WriteRpc(
         allocator_pb2.ReplaceVictimsRequest,
-        bindings.parse_replace_victims,
-        bindings.replace_victims_response,
+        node_assignments.parse_replace_victims,
+        node_assignments.replace_victims_response,
     ),
     WriteRpc(allocator_pb2.RenewWaitRequest, requests.parse_renew_wait),
     WriteRpc(allocator_pb2.CancelRequest, requests.parse_cancel, _cancel_response),

@@ -16,9 +16,9 @@ from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
 from raftalloc.core.model import commands, node_layers, rejections
 from raftalloc.core.model.access import ClaimNodes
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.events import NodeRegistered
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.required_rules import offered_kinds, required_rules
@@ -27,7 +27,13 @@ from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Rejected, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth.nodes import acquired_by_registration, check_registration, check_reported
-from raftalloc.server.convert import bindings, node_columns, requests, responses, throttle_requests
+from raftalloc.server.convert import (
+    node_assignments,
+    node_columns,
+    requests,
+    responses,
+    throttle_requests,
+)
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -173,7 +179,7 @@ class FleetServicer:
         self, request: fleet_pb2.ListRestrictionsRequest, call: Call
     ) -> fleet_pb2.ListRestrictionsResponse:
         """Return the limits on nodes that an external scheduler must respect."""
-        return bindings.list_restrictions(request, self._engine.state, call.principal)
+        return node_assignments.list_restrictions(request, self._engine.state, call.principal)
 
     async def ListNodes(
         self, request: fleet_pb2.ListNodesRequest, call: Call

@@ -13,9 +13,9 @@ from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import Config
 from raftalloc.core.model import access, node_layers, quantities
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import InvalidRequest

@@ -46,7 +46,7 @@ def plans_ahead(world: World, source: Source) -> list[events.Promised]:
     ]
 
 
-def binding_plans(world: World, source: Source) -> list[events.Promised]:
+def respected_plans(world: World, source: Source) -> list[events.Promised]:
     """Return the plans that a request certainly must not delay."""
     own = world.plans.get(getattr(source, "request_id", 0))
     if own and own.held:

@@ -51,7 +51,7 @@ class Oracle:
         self.attempts: dict[Attempt, tuple[CommandEnvelope, Outcome, int]] = {}
         self.used_ids: set[int] = set()
         self.queue_set = False
-        self.gang_members_left, self.binding_plans = 0, []
+        self.gang_members_left, self.respected_plans = 0, []
         self.requeue = preemption.RequeueChecker()
 
     def observe(self, entry: Entry, applied: ApplyResult) -> None:
@@ -203,7 +203,7 @@ class Oracle:
             return
         if not self.gang_members_left:  # A gang is decided once, before its first member.
             self.gang_members_left = admission.members_of(source)
-            self.binding_plans = admission.binding_plans(world, source)
+            self.respected_plans = admission.respected_plans(world, source)
             admission.check_end_time(world, event, source)
             if event.request_id not in world.plans or not world.plans[event.request_id].held:
                 turn = pending and preemption.earliest_turn(world, pending)
@@ -211,7 +211,7 @@ class Oracle:
                 if turn:
                     self._check_order(turn)
         self.gang_members_left -= 1
-        admission.check_placement(world, event, Request.of(source), self.binding_plans)
+        admission.check_placement(world, event, Request.of(source), self.respected_plans)
         assert world.over_limits(Request.of(source), 1, event.ends_ms) == []
         # Budgets ignore an imposed end.
         assert world.over_budget(Request.of(source), 1, admission.end_of(world, source)) == []

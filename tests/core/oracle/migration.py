@@ -41,17 +41,17 @@ def check_replacement(
     moving = tuple(part[1:] for part in parts(event) if part not in shared)
     saved = event.wish
     request = Request(moving, saved.gpu_models, saved.constraints, saved.policy, event.agent_type)
-    plans = binding = [*world.plans.values(), *world.holds(but=event.replaces)]
+    plans = respected = [*world.plans.values(), *world.holds(but=event.replaces)]
     if wait := world.waits.get(event.replaces):
         owners = {key: each.queued for key, each in world.waiting.items()} | world.waits
-        binding = [
+        respected = [
             plan
             for plan in plans
             if plan.held or (not wait.claim_id and owners[plan.request_id].priority > wait.priority)
         ]
-    world = world.variant(respected=binding, rows=dict(world.rows))
+    world = world.variant(respected=respected, rows=dict(world.rows))
     admission.check_fits(world, event, request)
-    if binding != plans:
+    if respected != plans:
         return
     if isinstance(command, commands.Migrate):
         world.rows[old.grant.node_id] = replace(world.rows[old.grant.node_id], state=CORDONED)

@@ -6,9 +6,9 @@ import pytest
 
 from raftalloc.core.fairshare.drf import quota_share
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.bindings import Rebind
 from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import Granted, Preempting, ReservationMade, ReservationMoved
+from raftalloc.core.model.node_assignments import Rebind
 from raftalloc.core.model.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, RAISE_QUOTA
 from raftalloc.core.model.required_rules import required_rules

@@ -6,10 +6,10 @@ from raftalloc.core.codec.entries import Block, encode_entry, encode_events, nex
 from raftalloc.core.machine import apply
 from raftalloc.core.model import (
     access,
-    bindings,
     commands,
     costs,
     events,
+    node_assignments,
     operations,
     pools,
     recovery,
@@ -188,8 +188,8 @@ COMMANDS: tuple[Command, ...] = (
     throttle.AcquirePermit(CALLER, "p", COSTS[0], True, 60_000),
     throttle.SettlePermit("llm", "p", True, COSTS[1], FEEDBACK),
     throttle.DropClaims("llm", ("h", "p")),
-    bindings.Rebind(7, 12, "agent_7", "n1", DEMAND, (8, 9)),
-    bindings.ReplaceVictims(7, 12, "agent_7", (8, 9)),
+    node_assignments.Rebind(7, 12, "agent_7", "n1", DEMAND, (8, 9)),
+    node_assignments.ReplaceVictims(7, 12, "agent_7", (8, 9)),
     throttle.ResumeProvider("llm", ("team",)),
     throttle.DrawRate(CALLER, "h", 3, sleep=True, timeout_ms=5000, prepaid=COSTS[0], running=2),
     throttle.AcquirePermit(CALLER, "p", COSTS[0], sleep=True, timeout_ms=5000),

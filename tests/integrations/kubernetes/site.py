@@ -87,7 +87,7 @@ class Site:
             if "nodeName" in pod["spec"] and pod["status"]["phase"] in ("Pending", "Running")
         }
 
-    def await_binding(self, name):
+    def await_node(self, name):
         return eventually(lambda: self.placed().get(name))
 
     def is_gated(self, name):

@@ -23,7 +23,7 @@ def test_a_job_waits_for_api_quota_and_is_then_bound(site):
     node = site.add_node()
     site.system.add_provider("llm", **{"api_quota.llm": 100_000, "db_connections": 5_000})
     site.add_pod("first", annotations={"api_quota.llm": "80"})
-    site.await_binding("first")
+    site.await_node("first")
     site.add_job(
         "report", site.template(annotations={"api_quota.llm": "1/s", "db_connections": "2"})
     )
@@ -34,7 +34,7 @@ def test_a_job_waits_for_api_quota_and_is_then_bound(site):
     assert site.is_gated(name)
 
     site.set_phase("first", "Succeeded")
-    assert site.await_binding(name) == node
+    assert site.await_node(name) == node
     site.await_agreement(1)
     expected = {"cpu": 1000, "cpu.pods": 1000, "api_quota.llm": 60_000, "db_connections": 2000}
     assert dict(site.allocations()[0].resources) == expected
@@ -46,7 +46,7 @@ def test_a_job_waits_for_api_quota_and_is_then_bound(site):
 def test_a_critical_pod_evicts_a_low_one_when_its_disruption_budget_allows(site):
     node = site.add_node(cpu=4)
     site.add_pod("low", 3, priorityClassName="test-low")
-    site.await_binding("low")
+    site.await_node("low")
     site.set_phase("low", "Running")
     budgets = f"apis/policy/v1/namespaces/{site.namespace}/poddisruptionbudgets"
     spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": "test"}}}
@@ -69,7 +69,7 @@ def test_a_critical_pod_evicts_a_low_one_when_its_disruption_budget_allows(site)
         True,
     )
     site.remove("low")
-    assert site.await_binding("urgent") == node
+    assert site.await_node("urgent") == node
     site.await_states(("urgent", LIVE))
 
 
@@ -92,7 +92,7 @@ def test_nodes_are_discovered_and_followed(site):
     site.add_pod("trainer", gpu=2, tolerations=[{"key": "team", "operator": "Exists"}])
     assert "gpu" in site.await_event("trainer", "Rejected").lower()
     site.set_phase("daemon", "Succeeded")
-    assert site.await_binding("trainer") == name
+    assert site.await_node("trainer") == name
     assert dict(site.node(name).capacity) == full
 
     def ready(status):
@@ -134,15 +134,15 @@ def test_selectors_tolerations_and_the_pod_limit_are_respected(site):
         return {"nodeAffinity": required}
 
     site.add_pod("rare", select={"a-long-and-rare-label": "1"})
-    assert site.await_binding("rare") == labelled
+    assert site.await_node("rare") == labelled
     for name in ("either-1", "either-2"):
         site.add_pod(name, 0, affinity=zones("a", "b"))
-    assert {site.await_binding("either-1"), site.await_binding("either-2")} == {small, labelled}
+    assert {site.await_node("either-1"), site.await_node("either-2")} == {small, labelled}
     site.add_pod(
         "wrong-effect", tolerations=[{"key": "k", "operator": "Exists", "effect": "NoExecute"}]
     )
     site.add_pod("tolerant", tolerations=[{"operator": "Exists", "effect": "NoSchedule"}])
-    assert site.await_binding("tolerant") == tainted
+    assert site.await_node("tolerant") == tainted
     assert site.await_event("wrong-effect", "Queued").startswith("Insufficient pods")
     site.remove("wrong-effect")
     eventually(lambda: len(site.states()) == 4)
@@ -157,7 +157,7 @@ def test_a_bad_annotation_affects_only_its_pod(site):
     site.add_pod("unknown", annotations={"api_quota.none": "1"})
     site.add_pod("other-gate", schedulingGates=[*GATES, {"name": "example.com/other"}])
     site.add_pod("good")
-    site.await_binding("good")
+    site.await_node("good")
     message = site.await_event("amount", "InvalidAnnotation")
     assert message.startswith("raftalloc.io/query_capacity")
     assert message.isprintable()
@@ -176,7 +176,7 @@ def test_a_group_starts_together_and_replaces_a_member(site):
     site.add_node(cpu=4)
     site.add_node(cpu=4)
     site.add_pod("blocker", 4)
-    site.await_binding("blocker")
+    site.await_node("blocker")
     site.add_pod("launcher", 1, group="train", size=3)
     site.add_pod("worker-1", 2, group="train", size=3)
     assert "3 pods" in site.await_event("worker-1", "WaitingForGroup")

@@ -48,7 +48,7 @@ def test_preemption_takes_single_pods_down_to_the_minimum_without_failing_the_jo
     (victim,) = eventually(lambda: terminating(site))
     assert site.await_event(victim, "Preempted") == "Preempted for pod first"
     site.remove(victim)
-    site.await_binding("first")
+    site.await_node("first")
     assert not is_suspended(site, "sweep")
 
     site.add_pod("second", priorityClassName="test-critical")
@@ -132,7 +132,7 @@ def test_job_whose_pods_are_enlarged_keeps_its_turn(site, enlarge, request):
     cli(site.system, f"quota set {site.namespace} cpu=2")
     enlarge(site, request)
     site.add_pod("blocker", 2)
-    site.await_binding("blocker")
+    site.await_node("blocker")
     queue_job(site, "first", 2)
     site.await_event("first", "Queued")
     queue_job(site, "second", 2, pod={"containers": [container(cpu=1, memory="1Gi")]})

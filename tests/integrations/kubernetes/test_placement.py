@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION, GROUP_LABEL
 from tests.integrations.kubernetes.manifests import spread
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
@@ -27,7 +27,7 @@ def test_an_unschedulable_pod_keeps_its_quota_and_frees_its_node(site):
     node = site.add_node()
     cli(site.system, f"quota set {site.namespace} cpu=15")
     site.add_pod("first", containers=listening(1))
-    site.await_binding("first")
+    site.await_node("first")
     site.add_pod("second", containers=listening(7))
     assert "ports" in site.await_event("second", "NotBound")
     before = allocation(site, "second")
@@ -35,7 +35,7 @@ def test_an_unschedulable_pod_keeps_its_quota_and_frees_its_node(site):
     for line in ("node list", "status", "allocation list"):
         cli(site.system, line)
     site.add_pod("other", 7)
-    assert site.await_binding("other") == node
+    assert site.await_node("other") == node
     site.add_pod("excess")
     assert f"exceeded quota: {site.namespace}, requested: cpu=" in site.await_event(
         "excess", "Queued"
@@ -83,7 +83,7 @@ def test_spread_pods_stay_within_a_quota_by_gpu_model(site):
     site.await_agreement(4)
     assert list(site.placed().values()) == [t4] * 4
     site.add_pod("fifth", gpu=1)
-    assert site.await_binding("fifth") == a100
+    assert site.await_node("fifth") == a100
     site.add_pod("sixth", gpu=1)
     assert "gpu:a100" in site.await_event("sixth", "Queued")
 
@@ -92,11 +92,11 @@ def test_pods_wait_for_a_custom_kind(site):
     site.add_node()
     cli(site.system, "node register licences --provider matlab=1")
     site.add_pod("first", annotations={"custom.matlab": "1"})
-    site.await_binding("first")
+    site.await_node("first")
     site.add_pod("second", annotations={"custom.matlab": "1"})
     assert "matlab" in site.await_event("second", "Queued")
     site.remove("first")
-    site.await_binding("second")
+    site.await_node("second")
 
 
 def test_a_claim_and_a_queue_label_that_charge_nothing_are_reported(site):
@@ -111,10 +111,10 @@ def test_a_claim_and_a_queue_label_that_charge_nothing_are_reported(site):
     assert f"charged to {site.namespace}" in site.await_event("train", "QueueIsNotQuota")
 
 
-def test_a_late_binding_does_not_displace_another_client(site):
+def test_a_late_node_assignment_does_not_displace_another_client(site):
     site.add_node({"pool": "late"})
     site.add_pod("first", containers=listening(1))
-    site.await_binding("first")
+    site.await_node("first")
     site.add_pod("late", containers=listening(4))
     site.await_event("late", "NotBound")
     cli(site.system, "submit cpu=6 --agent outside_1 -c pool=late --duration 1h")
@@ -127,19 +127,19 @@ def test_a_victim_that_is_stuck_terminating_is_replaced(site):
     for name in ("older", "stuck"):
         site.add_node()
         site.add_pod(name, 8)
-        site.await_binding(name)
+        site.await_node(name)
     site.plane.delete(f"{site.path}/pods/stuck", gracePeriodSeconds=1)
     site.add_pod("urgent", 8, priorityClassName="test-critical")
     site.await_event("older", "Preempted")
     site.remove("older")
-    site.await_binding("urgent")
+    site.await_node("urgent")
 
 
 def test_a_constrained_pod_preempts_for_quota(site):
     site.add_node()
     cli(site.system, f"quota set {site.namespace} cpu=2")
     site.add_pod("low", 2)
-    site.await_binding("low")
+    site.await_node("low")
     site.add_pod("urgent", containers=listening(2), priorityClassName="test-critical")
     site.await_event("low", "Preempted")
     assert site.is_gated("urgent")

@@ -82,7 +82,7 @@ def test_the_controller_takes_over_from_the_released_one(
         system.kill_controller()
         controller = system.start_controller(plane.kubeconfig)
         site.remove("ends")
-        site.await_binding("first")
+        site.await_node("first")
         assert is_pinned(site, "first")
         assert "raise-rules" in controller.log.read_text()
 
@@ -91,7 +91,7 @@ def test_the_controller_takes_over_from_the_released_one(
         system.run(cluster.wait_responsive())
         eventually(lambda: raise_rules(system))
         site.remove("first")
-        site.await_binding("second")
+        site.await_node("second")
         assert not is_pinned(site, "second")
         site.await_agreement(4)
         for each in site.allocations():

@@ -113,7 +113,7 @@ def test_a_disruption_budget_keeps_a_job_running(site):
 def test_a_waiting_job_is_suspended_so_its_deadline_starts_afresh(site):
     site.add_node(cpu=2)
     site.add_pod("blocker")
-    site.await_binding("blocker")
+    site.await_node("blocker")
     group_job(site, "held", 1, suspend=True)
     group_job(site, "train", 2, activeDeadlineSeconds=600)
     eventually(lambda: has_condition(site, "train", "Suspended") and len(site.pods()) == 1)

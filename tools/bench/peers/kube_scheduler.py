@@ -32,8 +32,8 @@ def create_all(plane, path, bodies):
 
 
 @contextmanager
-def timed_bindings(plane, expected):
-    """Yield a list that gets the time of each binding. Exiting waits for all, or for a stall."""
+def timed_assignments(plane, expected):
+    """Yield a list that gets the time of each node assignment. Exiting waits for all, or for a stall."""
     times = []
     version = plane.get(PODS, limit=1)["metadata"]["resourceVersion"]
     params = {"watch": "true", "fieldSelector": "spec.nodeName!=", "resourceVersion": version}
@@ -55,8 +55,8 @@ def timed_bindings(plane, expected):
         following.result()
 
 
-def binding_rate(times):
-    """Return pods per second from the first binding to the last, which leaves out startup."""
+def assignment_rate(times):
+    """Return pods per second from the first node assignment to the last, which leaves out startup."""
     assert len(times) > 1, "too few pods were bound"
     return (len(times) - 1) / (times[-1] - times[0])
 
@@ -67,6 +67,6 @@ def kube_scheduler_rate(nodes, pods, *, expected=None):
         plane.kill("kube-scheduler")
         create_all(plane, "api/v1/nodes", nodes)
         create_all(plane, PODS, pods)
-        with timed_bindings(plane, expected or len(pods)) as times:
+        with timed_assignments(plane, expected or len(pods)) as times:
             plane.start("kube-scheduler")
-    return binding_rate(times)
+    return assignment_rate(times)

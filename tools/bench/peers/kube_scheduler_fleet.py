@@ -71,7 +71,7 @@ def _fill(plane, pods, nodes):
     pods.running += pods.create([pods.rng.choice(workload.SIMPLE) for _ in used], used)
 
 
-def bindings_per_cpu_second(nodes):
+def assignments_per_cpu_second(nodes):
     stage = workload.STAGES[-1]
     with control_plane(controller_manager=False) as plane:
         priority = {"metadata": {"name": "urgent"}, "value": 1000}

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli.local_cluster import LocalCluster
-from tools.bench.peers.kube_scheduler_fleet import bindings_per_cpu_second
+from tools.bench.peers.kube_scheduler_fleet import assignments_per_cpu_second
 from tools.bench.registry import Bench, Context
 from tools.bench.replica.stalls import Caller
 from tools.bench.scheduling import fleet_workload as workload
@@ -135,7 +135,7 @@ async def measure(context: Context) -> None:
         # Kubernetes supports at most 5,000 nodes, so it gets only the smaller fleet.
         for run in range(context.runs):
             context.log(f"{PEER}, {sizes[0]:,} nodes, run {run + 1}")
-            rate = await asyncio.to_thread(bindings_per_cpu_second, sizes[0])
+            rate = await asyncio.to_thread(assignments_per_cpu_second, sizes[0])
             context.figures.add(NAME, f"{sizes[0]} nodes, {PEER}", rate, "grants/CPU s")
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from raftalloc.core.fastpath.kernel import KERNEL
 from tools.bench.peers.kube_scheduler import (
     PODS,
-    binding_rate,
+    assignment_rate,
     create_all,
     kube_scheduler_rate,
     pod_body,
-    timed_bindings,
+    timed_assignments,
 )
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.registry import Bench
@@ -54,13 +54,13 @@ def _measure_controller(figures, directory, nodes, pods):
         system.run(
             BenchCluster(system.cluster, leader="").start_rollups()
         )  # Startup is not measured.
-        with timed_bindings(plane, len(pods)) as times:
+        with timed_assignments(plane, len(pods)) as times:
             started = time.perf_counter()
             pid = system.start_controller(plane.kubeconfig).process.pid
         counts = len(pods), len(times), len(system.allocations())
-        assert len(set(counts)) == 1, f"pods, bindings and allocations differ: {counts}"
+        assert len(set(counts)) == 1, f"pods, assignments and allocations differ: {counts}"
         peak_kib = re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]
-        figures.add(NAME, "controller", binding_rate(times), "pods/s")
+        figures.add(NAME, "controller", assignment_rate(times), "pods/s")
         figures.add(NAME, "controller_first_pod", times[0] - started, "s")
         figures.add(NAME, "controller_cpu", cpu_seconds(pid) / len(pods) * 1000, "ms/pod")
         figures.add(NAME, "controller_peak_memory", int(peak_kib) / 1024, "MB")

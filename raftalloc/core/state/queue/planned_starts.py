@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Protocol, TypeVar
 
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import Granted, Promised
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 
 T = TypeVar("T")

@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from enum import Enum, Flag, auto, unique
 from itertools import islice
 
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import Promised
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.placement_spec import member_demands
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.rules import Rules

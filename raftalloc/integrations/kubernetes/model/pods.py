@@ -100,7 +100,7 @@ class Pod:
         problem: The error in an annotation, or "".
         gated: Its requirements while it has the controller's gate, and otherwise None.
         allocation_id: The allocation that the pod was ungated for, or 0.
-        unschedulable: The scheduler's reason for not binding the ungated pod, or "".
+        unschedulable: The scheduler's reason for giving the ungated pod no node, or "".
         requests: The effective requests without rounding, in thousandths by Kubernetes resource.
         priority: The value of its PriorityClass.
         nominated: The node on which kube-scheduler is preempting for it, or "".

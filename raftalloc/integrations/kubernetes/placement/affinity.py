@@ -20,7 +20,7 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.model import membership, naming
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
-BINDING_SECONDS: Final = 30.0
+ASSIGNMENT_SECONDS: Final = 30.0
 """How long an ungated pod counts against the limited nodes that it may bind to."""
 _RETRY_SECONDS: Final = 0.05
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)
@@ -188,7 +188,9 @@ class AffinityBuilder:
 
     def _offer(self, pod: Pod, nodes: list[str]) -> None:
         if nodes:
-            timer = asyncio.get_running_loop().call_later(BINDING_SECONDS, self._withdraw, pod.uid)
+            timer = asyncio.get_running_loop().call_later(
+                ASSIGNMENT_SECONDS, self._withdraw, pod.uid
+            )
             self._offers[pod.uid] = _Offer(pod, nodes, timer)
             amounts = pod.node_resources
             for name in nodes:

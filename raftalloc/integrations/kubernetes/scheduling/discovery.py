@@ -23,7 +23,7 @@ from raftalloc.integrations.kubernetes.apiserver.api import NODES
 from raftalloc.integrations.kubernetes.caches.occupancy import adjust_count
 from raftalloc.integrations.kubernetes.model.naming import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE
 from raftalloc.integrations.kubernetes.model.nodes import ATTRIBUTES_MAX, build_registration
-from raftalloc.integrations.kubernetes.placement.bindings import vacate
+from raftalloc.integrations.kubernetes.placement.node_assignments import vacate
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.runtime.follower import Follower
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue

@@ -15,7 +15,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
-from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.events import NODE_LOST, NODE_REMOVED
+from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
@@ -33,7 +33,7 @@ from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided
-from raftalloc.integrations.kubernetes.placement.bindings import rebind
+from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS, monotonic
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor
@@ -122,7 +122,7 @@ class Supervisor:
             return await self._follow(pod, allocation)
         if is_victim:
             return await self._preempt(pod, allocation)
-        delays = [await self._resize(pod, allocation), await self._await_binding(pod, allocation)]
+        delays = [await self._resize(pod, allocation), await self._await_node(pod, allocation)]
         return min(filter(None, delays), default=None)
 
     async def restore_annotations(self, pod: Pod, allocations: Sequence[Allocation]) -> bool:
@@ -276,7 +276,7 @@ class Supervisor:
         self._actions["resized"] += 1
         return None
 
-    async def _await_binding(self, pod: Pod, allocation: Allocation) -> float | None:
+    async def _await_node(self, pod: Pod, allocation: Allocation) -> float | None:
         """Wait for kube-scheduler to bind a pod, and free the granted node after the timeout."""
         if pod.node:
             return None

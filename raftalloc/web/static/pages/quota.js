@@ -23,7 +23,7 @@ export default {
     offered.push(...(fleet?.gpu_models ?? []).map(modelKind).filter((kind) => /^gpu:[a-z0-9./-]+$/.test(kind)));
     const listing = queryAt("quotas", { with_implicit: true }).data;
     const waiting = listing?.waiting_counts[name];
-    const binding = bindingBudgets(quota, listing);
+    const applicable = applicableBudgets(quota, listing);
     const reason = obstacle("manage_quotas", { quota: name });
     return {
       title: name,
@@ -35,9 +35,9 @@ export default {
         actionButton("Edit", reason, () => editQuota(result.data, offered)),
       ],
       content: [
-        noticeList(budgetNotices(binding)),
+        noticeList(budgetNotices(applicable)),
         panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
-        h("div.grid.main-side", panel("Budgets", budgets(name, binding)), panel("Settings", settingList(quota, settings))),
+        h("div.grid.main-side", panel("Budgets", budgets(name, applicable)), panel("Settings", settingList(quota, settings))),
         quota.workflows_count > 0 && panel("Workflow budgets", workflows(quota), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
       ],
     };
@@ -55,9 +55,9 @@ function usage({ kinds }) {
 export const ownedBudgets = (quota, isHidden = false) => quota.budgets.map((row) => ({ ...row, quota: quota.agent_type, isHidden }));
 
 /** Returns the budgets of a quota and of those above it, which bind it too. */
-function bindingBudgets(quota, { quotas = [], ancestors = [] } = {}) {
+function applicableBudgets(quota, { quotas = [], ancestors = [] } = {}) {
   const parent = quotas.find((each) => each.agent_type === quota.parent);
-  const above = parent ? bindingBudgets(parent, { quotas, ancestors }) : hiddenBudgets(quota.parent, ancestors);
+  const above = parent ? applicableBudgets(parent, { quotas, ancestors }) : hiddenBudgets(quota.parent, ancestors);
   return [...ownedBudgets(quota), ...above];
 }
 

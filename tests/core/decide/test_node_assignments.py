@@ -3,8 +3,8 @@
 import pytest
 
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.bindings import UNPLACED, Rebind, ReplaceVictims
 from raftalloc.core.model.events import Preempting, Spared
+from raftalloc.core.model.node_assignments import UNPLACED, Rebind, ReplaceVictims
 from raftalloc.core.model.node_layers import CLUSTER_ATTRIBUTE
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED, MUST_WAIT
@@ -40,7 +40,7 @@ def ranked(value):
     return PlacementSpec(has_subpriority=value is not None, subpriority=value or 0)
 
 
-def test_a_binding_swaps_with_an_unbound_allocation_and_admits_nothing_more(core):
+def test_a_node_assignment_swaps_with_an_unbound_allocation_and_admits_nothing_more(core):
     first, second, third = (core.submit(allocate(gpu=1000, api_quota=1, **WAITS)) for _ in range(3))
     rebind(core, first, "n2")
     moved = live(core, first)
@@ -67,7 +67,7 @@ def test_a_workflow_may_overcommit_a_node_of_its_own(core):
         reserve(cpu=5000, start_ms=60_000, duration_ms=HOUR_MS),
     ],
 )
-def test_a_binding_takes_nothing_from_other_work(core, other):
+def test_a_node_assignment_takes_nothing_from_other_work(core, other):
     core.submit(other)
     grant = core.submit(allocate(cpu=4000))
     (shared,) = restrictions(core.state, "local", "w", "a", 0)

@@ -1,14 +1,11 @@
-"""Convert the calls of an external scheduler, such as Kubernetes, that chooses nodes itself.
-
-A binding here is the node on which an allocation runs. Role bindings are in `access`.
-"""
+"""Convert the calls of an external scheduler, such as Kubernetes, that chooses nodes itself."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.core.model import bindings
+from raftalloc.core.model import node_assignments
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.query.restrictions import closed_pools, model_restrictions, restrictions
 from raftalloc.errors import InvalidRequest
@@ -24,7 +21,7 @@ if TYPE_CHECKING:
 IDS_MAX: Final = 10_000
 
 
-def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
+def parse_rebind(request: allocator_pb2.RebindRequest) -> node_assignments.Rebind:
     """Convert a report of the node on which an allocation's work really runs."""
     demand: Vector = ()
     if request.resources:
@@ -32,8 +29,10 @@ def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
     for kind, amount in demand:
         if kind_scope(kind) != NODE:
             raise InvalidRequest(f"resources.{kind}", "comes from a provider", "use Resize")
-        validation.int_in_range(f"resources.{kind}", amount, 1, bindings.UNCHECKED_AMOUNT_MAX)
-    return bindings.Rebind(
+        validation.int_in_range(
+            f"resources.{kind}", amount, 1, node_assignments.UNCHECKED_AMOUNT_MAX
+        )
+    return node_assignments.Rebind(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=requests.parse_fencing_token(request.fencing_token),
         agent_id=validation.required_name("agent_id", request.agent_id),
@@ -43,9 +42,11 @@ def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
     )
 
 
-def parse_replace_victims(request: allocator_pb2.ReplaceVictimsRequest) -> bindings.ReplaceVictims:
+def parse_replace_victims(
+    request: allocator_pb2.ReplaceVictimsRequest,
+) -> node_assignments.ReplaceVictims:
     """Convert a request to spare an allocation from preemption, by choosing other victims."""
-    return bindings.ReplaceVictims(
+    return node_assignments.ReplaceVictims(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=requests.parse_fencing_token(request.fencing_token),
         agent_id=validation.required_name("agent_id", request.agent_id),
