@@ -7,12 +7,11 @@ without a declared range takes 0 to `NUMBER_MAX`, which the API's 64-bit fields 
 
 from __future__ import annotations
 
-import inspect
 import re
 from contextlib import suppress
 from functools import partial
 from types import UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 import typer
 
@@ -29,9 +28,9 @@ _NUMBERS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,
 
 def add_shortcuts(command: Any) -> None:
     """Make a Click command try `_convert` before Typer's own conversion."""
-    declared = inspect.signature(command.callback).parameters if command.callback else {}
+    declared = get_type_hints(command.callback, include_extras=True) if command.callback else {}
     for parameter in command.params:
-        annotation = declared[parameter.name].annotation
+        annotation = declared[parameter.name]
         if get_origin(annotation) is Annotated:
             parameter.process_value = partial(
                 _process_value, parameter, annotation, parameter.process_value

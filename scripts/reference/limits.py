@@ -151,8 +151,8 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Nodes and providers of a new cluster": bootstrap.NODES_MAX,
     },
     "Traces and other tables": {
-        "Length of a line, in KiB": text_file.LINE_LENGTH_MAX // 1024,
-        "Mean length of the lines, in KiB": text_file.MEAN_LINE_LENGTH_MAX // 1024,
+        "Length of a line, in KiB": text_file.LINE_LENGTH_MAX // KIB,
+        "Mean length of the lines, in KiB": text_file.MEAN_LINE_LENGTH_MAX // KIB,
         "Columns": header.COLUMNS_MAX,
         "Expansion ratio of a gzipped file": text_file.EXPANSION_MAX,
         "Invalid rows, if they are the majority": trace_rows.INVALID_ROWS_MAX,
