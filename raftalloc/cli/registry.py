@@ -175,7 +175,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "simulation.policy", "app", "Compare scheduling policies on past requests."
         ),
         "replay": CommandSpec(
-            "simulation.replay",
+            "simulation.replay.main",
             "replay",
             "Replay a workload trace and report wait times, rejections and utilization.",
         ),

@@ -9,8 +9,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from raftalloc.cli.commands.simulation import replay as command
-from raftalloc.cli.commands.simulation.replay import sparkline
+from raftalloc.cli.commands.simulation.replay import main as command
+from raftalloc.cli.commands.simulation.replay.report import sparkline
 from raftalloc.core.model.commands import ORDERS
 from raftalloc.replay.offline.runner import OfflineReplay
 

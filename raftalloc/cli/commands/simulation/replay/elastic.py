@@ -7,13 +7,16 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from raftalloc.cli import output
+from raftalloc.cli.commands.simulation.replay.formatting import format_jobs, format_waits
+from raftalloc.cli.commands.simulation.replay.options import ReplayOptions, offline_settings
 from raftalloc.cli.output import Exit, format_duration
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.replay.report import build_report
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
+    from raftalloc.cli.connection import Connection
     from raftalloc.replay.traces.fleet import NodeSpec
     from raftalloc.replay.traces.workload import Workload
 
@@ -30,7 +33,27 @@ _FIGURES: Final = (
 )
 
 
-def compare_fleets(
+def run_elastic(
+    connection: Connection,
+    fleet: list[NodeSpec],
+    workload: Workload,
+    options: ReplayOptions,
+    sample: Mapping[str, Any],
+) -> None:
+    """Run both replays, print the comparison, and exit with a non-zero code if a run failed."""
+    report = _compare_fleets(fleet, workload, str(options.placement), offline_settings(options))
+    report["sample"] = sample
+    if connection.as_json:
+        output.show_json(report)
+    elif report["runs"]:
+        _print_table(report)
+    if report["interrupted"]:
+        raise typer.Exit(int(Exit.INTERRUPTED))
+    if any(run["lost"] or run.get("violations") for run in report["runs"].values()):
+        raise typer.Exit(int(Exit.FAILURE))
+
+
+def _compare_fleets(
     fleet: Sequence[NodeSpec], workload: Workload, policy: str, settings: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Run both replays with `OfflineReplay`'s `settings`. After Ctrl-C, keep only completed runs."""
@@ -59,33 +82,7 @@ def compare_fleets(
     }
 
 
-def report_and_exit(
-    report: Mapping[str, Any],
-    format_waits: Callable[[Mapping[str, float] | None], str],
-    *,
-    as_json: bool,
-) -> None:
-    """Print the comparison, and exit with a non-zero code if a run failed."""
-    if as_json:
-        output.show_json(report)
-    elif report["runs"]:
-        _print_table(report, format_waits)
-    if report["interrupted"]:
-        raise typer.Exit(int(Exit.INTERRUPTED))
-    if any(run["lost"] or run.get("violations") for run in report["runs"].values()):
-        raise typer.Exit(int(Exit.FAILURE))
-
-
-def format_jobs(jobs: Mapping[str, float]) -> tuple[str, str]:
-    """Format the mean and maximum wait per job, and the bounded slowdown."""
-    waits_ms = (round(jobs[name] * 1000) for name in ("mean_wait_s", "max_wait_s"))
-    waits = " / ".join(format_duration(each) if each else "0s" for each in waits_ms)
-    return waits, f"{jobs['bounded_slowdown']:,.2f}"
-
-
-def _print_table(
-    report: Mapping[str, Any], format_waits: Callable[[Mapping[str, float] | None], str]
-) -> None:
+def _print_table(report: Mapping[str, Any]) -> None:
     runs = list(report["runs"].values())
     rows = [(label, *(format(run[key], spec) for run in runs)) for label, key, spec in _FIGURES]
     rows += [

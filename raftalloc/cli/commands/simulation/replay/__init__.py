@@ -1,0 +1,1 @@
+"""`raftalloc replay`. `main` chooses among `single`, `comparison`, `elastic` and `protocol`."""
