@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
 from raftalloc.client.throttle.usage import UsageRange
+from raftalloc.integrations.llm.billable import Counts, Details
 from raftalloc.integrations.llm.counting import Charge, Counting
 from raftalloc.integrations.llm.dialects import usage_in_headers
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
 from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remaining
-from raftalloc.integrations.llm.pricing import Counts, Details, bill
+from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.reader import ResponseReader
 from raftalloc.system import SystemClock
 

@@ -13,7 +13,7 @@ from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, a
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.integrations.llm.pricing import Details
+    from raftalloc.integrations.llm.billable import Details
 
 SECONDS_MAX: Final = 24 * 3_600
 

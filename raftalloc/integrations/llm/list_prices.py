@@ -11,7 +11,7 @@ import genai_prices
 from genai_prices import data_snapshot, types
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.integrations.llm.pricing import NANOS_PER_DOLLAR, Counts, Details
+from raftalloc.integrations.llm.billable import NANOS_PER_DOLLAR, Counts, Details
 from raftalloc.system import SystemClock
 from raftalloc.values.text import quote
 

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc import CallOutcome, TokenUsage
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
+from raftalloc.integrations.llm.billable import Counts
 from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Quote, Retrieval, Sweeper
 from raftalloc.integrations.llm.counting import choose_counting
 from raftalloc.integrations.llm.estimate import Tokens, declared_limit, estimate_tokens
 from raftalloc.integrations.llm.forecast import Forecast, Forecaster, Unknowns
 from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object
-from raftalloc.integrations.llm.pricing import Counts, load_list_prices
+from raftalloc.integrations.llm.pricing import load_list_prices
 from raftalloc.integrations.llm.prompt_cache import Prediction, PromptCache
 from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import explain_rejection, unmetered_call

@@ -8,10 +8,10 @@ from __future__ import annotations
 import functools
 import importlib
 import math
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from raftalloc import TokenUsage
+from raftalloc.integrations.llm.billable import NANOS_PER_DOLLAR, Counts, Details
 from raftalloc.integrations.llm.payload import JsonObject, as_object
 from raftalloc.values.rates import COUNT_MAX
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1.throttle_pb2 import CallPricing
 
-NANOS_PER_DOLLAR: Final = 10**9
 PLAUSIBLE_NANOS: Final = 5 * NANOS_PER_DOLLAR
 PLAUSIBLE_FACTOR: Final = 20
 """A reported cost is absurd if it exceeds both `PLAUSIBLE_NANOS` and this multiple of the list price."""
@@ -31,46 +30,6 @@ _REPORT_DOLLARS: Final = ("openrouter", "perplexity", "x-ai")
 _STAND_IN_INPUT_NANOS: Final = 5_000
 _STAND_IN_OUTPUT_NANOS: Final = 25_000
 _TICKS_PER_DOLLAR: Final = 10**10
-
-
-class Counts(NamedTuple):
-    """The disjoint counts of a `TokenUsage`."""
-
-    input: int
-    output: int
-    cache_read: int = 0
-    cache_write: int = 0
-    cache_write_1h: int = 0
-
-
-@dataclass(slots=True)
-class Details:
-    """The facts about a call, besides its counts, that affect its price.
-
-    Attributes:
-        model: The model that answered.
-        tier: The key and value of a service tier with its own prices.
-        units: Further usage, such as audio tokens or searches, by its name in genai-prices.
-        parts: The shares of the counts that are priced apart, each with its model if that differs.
-        usage: The latest usage object, which may have the provider's cost.
-        has_unpriced_part: Whether the provider charges for something that it does not count.
-    """
-
-    model: str = ""
-    tier: tuple[str, str] | None = None
-    units: dict[str, float] = field(default_factory=dict)
-    parts: list[tuple[str, Counts]] = field(default_factory=list)
-    usage: JsonObject = field(default_factory=dict)
-    has_unpriced_part: bool = False
-
-    @property
-    def fits_flat_prices(self) -> bool:
-        """Whether one model's price for each dimension gives the exact bill."""
-        if not (self.units or self.parts):
-            return not (self.tier or self.has_unpriced_part)
-        has_surcharge = any("audio" in name or "tokens" not in name for name in self.units)
-        has_other_model = any(model for model, _ in self.parts)
-        return not (self.tier or has_surcharge or has_other_model or self.has_unpriced_part)
 
 
 @functools.cache

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.integrations.llm.billable import Counts
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
-from raftalloc.integrations.llm.pricing import Counts, bill
+from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.usage import ReportedUsage
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from __future__ import annotations
 import operator
 from typing import Final
 
+from raftalloc.integrations.llm.billable import Counts, Details
 from raftalloc.integrations.llm.dialects import find_usage, read_hosted_tools, read_units
 from raftalloc.integrations.llm.endpoints import MODEL_LENGTH_MAX
 from raftalloc.integrations.llm.estimate import Tokens
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text, first_count
-from raftalloc.integrations.llm.pricing import Counts, Details
 
 _FIELDS: Final = {
     "input": ("prompt_tokens", "input_tokens"),
