@@ -67,6 +67,10 @@ class Client:
     - `stale`: let any replica serve a read from its local state, which may lag the leader. This
       works without a quorum, and sets `stale` in the response.
 
+    `allocator.list_all`, `fleet.list_all_nodes` and `events.history_all` follow the pages of a listing,
+    as in `async for row in client.events.history_all(HistoryRequest(agent_id="a"))`. History rows come
+    newest first. Use `events.history_pages` to learn from when the history is complete.
+
     Calls raise `InvalidRequest` for a malformed request, `Unauthenticated` or `Forbidden` if access
     is denied, `Unavailable` if they time out without effect, `OutcomeUnknown` if they may have been
     applied, and `ReplicaFailed` for an internal server error.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
-from raftalloc.api.v1 import quotas_pb2
+from raftalloc.api.v1 import events_pb2, quotas_pb2
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.errors import InvalidRequest, Rejected
@@ -33,6 +33,20 @@ def test_historical_metrics_match_the_original_ones(run, tmp_path):
                     await manager.get_utilization_metrics(at=invalid)
 
     run(scenario())
+
+
+def test_history_all_follows_the_pages_newest_first(run, tmp_path):
+    async def scenario():
+        async with ResourceManager(data_dir=str(tmp_path)) as manager:
+            await manager.register_node("n1", {"cpu": 8})
+            for agent_id in ("a_1", "a_2", "a_3", "a_4", "a_5"):
+                await manager.allocate_resources(
+                    ResourceRequest(agent_id=agent_id, resources={"cpu": 1})
+                )
+            rows = manager.client.events.history_all(events_pb2.HistoryRequest(page_size=2))
+            return [row.agent_id async for row in rows]
+
+    assert run(scenario()) == ["a_5", "a_4", "a_3", "a_2", "a_1"]
 
 
 def test_quota_tree_is_read_live_and_historically(run, tmp_path):

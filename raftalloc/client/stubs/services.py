@@ -340,7 +340,10 @@ class EventsService(generated.EventsService):
     async def history_all(
         self, request: events_pb2.HistoryRequest, *, stale: bool = False
     ) -> AsyncGenerator[events_pb2.HistoryResponse.Row, None]:
-        """Yield the rows of every `history` page, newest first."""
+        """Yield the rows of every `history` page, newest first.
+
+        Rows older than the retained events are missing. `history_pages` reports that boundary.
+        """
         async for page in self.history_pages(request, stale=stale):
             for row in page.rows:
                 yield row
