@@ -8,7 +8,6 @@ without a declared range takes 0 to `NUMBER_MAX`, which the API's 64-bit fields 
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from functools import partial
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
@@ -42,9 +41,13 @@ def _process_value(
 ) -> Any:
     kind, info, *constraints = get_args(annotation)
     is_missing = parameter.required and parameter.value_is_missing(value)
-    if not (constraints or parameter.callback or is_missing):
-        with suppress(ValueError):
-            return _convert(value, kind, info)
+    if not (constraints or is_missing):
+        try:
+            plain = _convert(value, kind, info)
+        except ValueError:
+            pass
+        else:
+            return parameter.callback(context, parameter, plain) if parameter.callback else plain
     converted = validate(context, value)
     low = 0 if info.min is None else info.min
     for number in converted if isinstance(converted, list) else [converted]:
