@@ -7,6 +7,7 @@ import contextlib
 import gc
 import itertools
 import os
+import re
 import shutil
 import subprocess
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -32,6 +33,7 @@ _GRPC_CLEANUP_S = 10.0
 _QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
 _SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_cluster"}
+_SLOW_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 _CPU_BOUND_PATHS = (
     "tests/core/",
     "tests/conformance/",
@@ -80,6 +82,13 @@ def pytest_collection() -> Generator[None, object, object]:
     gc.freeze()
     gc.set_threshold(10_000)
     return result
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep the quick run from importing files that have only slow tests."""
+    if config.getoption("--all") or not collection_path.match("test_*.py"):
+        return None
+    return True if _SLOW_FILE.search(collection_path.read_text("utf-8")) else None
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

@@ -2,12 +2,11 @@ import contextlib
 import itertools
 from dataclasses import dataclass
 
-import anthropic
 import pytest
 
 from raftalloc import SyncResourceManager
 from raftalloc.integrations.llm import rate_limited
-from tests.integrations.llm.support import NO_ROOTS, ScriptedProvider
+from tests.integrations.llm.support import NO_ROOTS, ScriptedProvider, base_url
 from tools.support.mock_provider.account import price_table
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -55,7 +54,7 @@ class Team:
     def client(self, sdk, **caller):
         limiter = self.manager.rate_limiter(self.name, **{"agent_id": f"{self.name}_1"} | caller)
         client = sdk.Client(
-            base_url=self.url if sdk is anthropic else f"{self.url}/v1",
+            base_url=base_url(sdk, self.url),
             api_key="unused",
             timeout=WAIT_TIMEOUT_S,
             http_client=rate_limited(sdk.DefaultHttpxClient(verify=NO_ROOTS), limiter),

@@ -1,13 +1,13 @@
-"""A scriptable provider, and one way to drive both SDKs."""
+"""A scriptable provider, and one way to drive both SDKs.
+
+The SDKs take seconds to import, so only the slow tests that use them do that.
+"""
 
 import contextlib
 import inspect
 import ssl
 import threading
 import time
-
-import anthropic
-import openai
 
 from raftalloc import SyncRateLimiter
 from raftalloc.integrations.llm import rate_limited
@@ -82,9 +82,12 @@ def eventually(read, expected=True):
         time.sleep(0.05)
 
 
+def base_url(sdk, url):
+    return url if sdk.__name__ == "anthropic" else f"{url}/v1"
+
+
 def create(client, **options):
-    is_openai = isinstance(client, openai.Client | openai.AsyncClient)
-    resource = client.chat.completions if is_openai else client.messages
+    resource = client.chat.completions if hasattr(client, "chat") else client.messages
     return resource.create(**PROMPT | options)
 
 
@@ -106,7 +109,7 @@ async def connect(sdk, url, limiter, **options):
     sync = isinstance(limiter, SyncRateLimiter)
     http = (sdk.DefaultHttpxClient if sync else sdk.DefaultAsyncHttpxClient)(verify=NO_ROOTS)
     client = (sdk.Client if sync else sdk.AsyncClient)(
-        base_url=url if sdk is anthropic else f"{url}/v1",
+        base_url=base_url(sdk, url),
         api_key="unused",
         http_client=rate_limited(http, limiter),
         **options,

@@ -15,6 +15,8 @@ from tools.support.mock_provider.account import Bucket
 from tools.support.mock_provider.replies import error_reply, stream_reply
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 each_sdk = pytest.mark.parametrize("sdk", [openai, anthropic])
 # Buckets that do not refill during a test, so that their levels show what was charged.
 BURST = 1_000_000

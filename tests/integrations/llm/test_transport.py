@@ -33,6 +33,8 @@ from tools.support.mock_provider.replies import Reply, error_reply, json_reply, 
 from tools.support.mock_provider.server import REPLY
 from tools.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ESTIMATE = estimate_tokens("/v1/messages", PROMPT)
 each_sdk = pytest.mark.parametrize("sdk", [openai, anthropic])
 

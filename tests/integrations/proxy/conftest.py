@@ -3,12 +3,11 @@
 import asyncio
 import contextlib
 import http.client
+import importlib
 import itertools
 import json
 import threading
 
-import anthropic
-import openai
 import pytest
 import uvloop
 from yarl import URL
@@ -20,7 +19,7 @@ from raftalloc.integrations.proxy.accounts import Accounts
 from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.integrations.proxy.upstreams import Upstream
-from tests.integrations.llm.support import NO_ROOTS, PROMPT, ScriptedProvider, eventually
+from tests.integrations.llm.support import NO_ROOTS, PROMPT, ScriptedProvider, base_url, eventually
 from tools.support.mock_provider.account import price_table
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -119,9 +118,10 @@ class Team:
 
         eventually(read, pytest.approx((float(exact), estimated), abs=1e-6))
 
-    def client(self, sdk=openai, **options):
+    def client(self, sdk=None, **options):
+        sdk = sdk or importlib.import_module("openai")
         client = sdk.Client(
-            base_url=self.url if sdk is anthropic else f"{self.url}/v1",
+            base_url=base_url(sdk, self.url),
             http_client=sdk.DefaultHttpxClient(verify=NO_ROOTS, trust_env=False),
             **{"api_key": self.token.secret} | options,
         )
