@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
 from raftalloc.memory import gc_paused
-from tests.marks import ALL_VARIABLE, LONG_VARIABLE, skip_or_fail
+from tests.marks import ALL_VARIABLE, LONG_VARIABLE, WITHOUT_NUMBA, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
 from tools.support.namespaces import require as require_namespaces
 from tools.support.volumes import small_volume
@@ -41,6 +41,20 @@ _CPU_BOUND_PATHS = (
     "tests/values/",
     "tests/tools/simulation/",
 )
+_FAST_PATH_PATHS = (
+    "tests/cluster/test_compaction.py",
+    "tests/cluster/test_divergence.py",
+    "tests/cluster/test_herd.py",
+    "tests/cluster/test_local_cluster.py",
+    "tests/cluster/test_upgrade.py",
+    "tests/core/",
+    "tests/random_api/",
+    "tests/replay/",
+    "tests/server/wiring/",
+    "tests/service/",
+    "tests/tools/",
+)
+"""The tests whose child processes handle batches, and so load the compiled kernel."""
 
 # Observer errors are fatal in tests. Daemons that tests start inherit the variable.
 os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
@@ -128,6 +142,15 @@ def _config_homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CONFIG_HOME", next(homes))
         yield homes
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _children_without_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Save each replica process the seconds that it takes to load a kernel that it would not use."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.nodeid.startswith(_FAST_PATH_PATHS):
+            patch.setenv("PYTHONPATH", WITHOUT_NUMBA, prepend=os.pathsep)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,7 @@
 """Helpers that decide which tests run, and for how long."""
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +10,8 @@ from tools.support.releases import RELEASES
 ALL_VARIABLE = "RAFTALLOC_ALL_TESTS"
 LONG_VARIABLE = "RAFTALLOC_LONG_TESTS"
 """Set by `--all` and `--long`. Parameters are built at import time, before any fixture can read the option."""
+WITHOUT_NUMBA = str(Path(__file__).with_name("without_numba"))
+"""A PYTHONPATH entry for processes that need no compiled kernel."""
 
 
 def is_full_run():

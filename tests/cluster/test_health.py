@@ -1,6 +1,7 @@
 """Health checks fail for a replica that runs and votes, but cannot serve or could not replace another."""
 
 import asyncio
+import os
 
 import aiohttp
 import pytest
@@ -105,5 +106,5 @@ def test_strict_status_fails_for_a_hung_disk_and_for_missing_history(tmp_path, r
                 await hang_the_leaders_disk(cluster, client)
                 await replace_a_replica(cluster, client)
 
-    monkeypatch.setenv("PYTHONPATH", str(releases.ROOT))
+    monkeypatch.setenv("PYTHONPATH", str(releases.ROOT), prepend=os.pathsep)
     run(scenario(), timeout=380)

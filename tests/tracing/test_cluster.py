@@ -41,9 +41,6 @@ def cluster(receiver, tmp_path_factory):
         patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", receiver.endpoint)
         patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
         patch.setenv("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment.name=test")
-        # No call here takes the fast path, which is slow to load.
-        (cluster.directory / "numba.py").write_text("raise ImportError\n")
-        patch.setenv("PYTHONPATH", str(cluster.directory))
         cluster.start()
     try:
         asyncio.run(prepare())

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.export.servers import HOST, Postgres, running
-from tests.marks import campaign, skip_or_fail
+from tests.marks import WITHOUT_NUMBA, campaign, skip_or_fail
 
 ROOT = Path(__file__).parents[3]
 
@@ -30,7 +30,7 @@ def test_audit_trail_and_accounts_agree_after_a_year(tmp_path):
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         "FAKETIME_FORCE_MONOTONIC_FIX": "0",
         "NO_FAKE_STAT": "1",
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": os.pathsep.join((str(ROOT), WITHOUT_NUMBA)),
     }
     with running(Postgres) as postgres:
         dsn, months = f"postgresql://postgres@{HOST}:{postgres.port}", campaign(short=3, long=13)
