@@ -40,7 +40,7 @@ def test_ledger_balances_over_any_period_of_a_random_log(seed: int):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, 2, 3])
+@pytest.mark.parametrize("seed", range(campaign(short=2, long=4)))
 def test_the_ledger_balances_with_every_kind_of_reservation(seed: int):
     cluster = reservation_walk.walk(seed, 80)
     for from_ms in (1000, cluster.now_ms // 2):

@@ -21,7 +21,7 @@ from raftalloc.core.model.events import Granted
 from raftalloc.core.query import views
 from tests.core.support.commands import allocate, node, not_none
 from tests.core.support.harness import Harness
-from tests.marks import slow_after_first
+from tests.marks import campaign, slow_after_first
 from tools.support.choices import SeededRandom
 
 FAIR = commands.SetQueue(order=commands.FAIR_SHARE, ageing_ms=0)
@@ -138,7 +138,7 @@ def test_mesos_sorts_by_weighted_share(harness):
 
 
 @pytest.mark.parametrize("backfill", [commands.GREEDY, commands.CONSERVATIVE])
-@pytest.mark.parametrize("seed", slow_after_first(range(20)))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=6, long=20))))
 def test_drf_fairness_on_random_instances(seed, backfill):
     """Check the paper's properties for small tasks, with a tolerance of one task."""
     rng, harness = SeededRandom(seed), Harness(replicas=None)

@@ -89,7 +89,7 @@ def run_walk(seed, replicas):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=9, long=100))))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=4, long=100))))
 def test_seeded_walk_satisfies_the_oracle(seed):
     """These logs are longer than those that Hypothesis generates."""
     assert run_walk(seed, None if seed % 4 else AllReplicas).events(Granted)
@@ -97,7 +97,7 @@ def test_seeded_walk_satisfies_the_oracle(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(campaign(short=2, long=50)))
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=50)))
 def test_replicas_agree_when_settle_defers_work(seed, monkeypatch):
     monkeypatch.setattr(settle, "FIRED_MAX", 2)
     monkeypatch.setattr(admission, "ADMITTED_MAX", 2)

@@ -14,7 +14,7 @@ from tools.statemachine.replicas import COMMANDS_PER_SEED, Replicas, run_seed
 from tools.statemachine.workload import GENERATORS
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=20, long=400))))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=6, long=400))))
 def test_random_commands_pass_every_check(seed):
     assert run_seed(seed) >= COMMANDS_PER_SEED
 

@@ -129,7 +129,10 @@ def check_advice(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", slow_after_first([range(2), *(range(n, n + 10) for n in (2, 12, 22, 32))])
+    "seeds",
+    slow_after_first(
+        [range(2), *(range(n, n + 10) for n in campaign(short=[2], long=[2, 12, 22, 32]))]
+    ),
 )
 def test_advice_is_safe_and_finds_what_was_planted(seeds):
     for results in zip(*map(check_advice, seeds), strict=True):

@@ -20,7 +20,7 @@ from tests.analytics.ledger_checks import assert_reports_match
 from tests.analytics.random_logs import random_log
 from tests.analytics.rollups.support import fold_log, stretch_log, totals
 from tests.core.support import reservation_walk
-from tests.marks import slow_after_first
+from tests.marks import campaign, slow_after_first
 
 
 def periods(log) -> list[tuple[int, int]]:
@@ -35,7 +35,7 @@ def periods(log) -> list[tuple[int, int]]:
     ]
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=2, long=4))))
 def test_reports_equal_the_ledger(seed: int, monkeypatch):
     log, _ = random_log(seed, 80)
     if seed % 2:  # Also end slices and batches early, and rebuild the dictionary often.
@@ -48,7 +48,7 @@ def test_reports_equal_the_ledger(seed: int, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=3)))
 def test_reports_equal_the_ledger_with_every_kind_of_reservation(seed: int):
     log = reservation_walk.walk(seed, 80).history
     fold = fold_log(log, restart_every=23)

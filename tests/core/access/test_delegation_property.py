@@ -212,7 +212,7 @@ def check_seed(seed, **options):
     check_rights(harness)
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=30, long=1_000))))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=10, long=1_000))))
 def test_subtree_gets_no_more_than_it_was_given(seed):
     check_seed(seed, **({} if seed % 15 == 14 else {"replicas": None}))
 

@@ -34,7 +34,7 @@ def report_of(harness, from_ms=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(campaign(short=4, long=200)))
+@pytest.mark.parametrize("seed", range(campaign(short=2, long=200)))
 def test_budgets_reports_and_a_plain_sum_agree(seed):
     rng = Random(seed)
     wanted = [Budget("cpu", 1 << 40, period) for period in (periods.DAY, periods.WEEK)]

@@ -32,7 +32,7 @@ from tests.core.support.replicas import FastPathReplica
 from tests.marks import campaign, slow_after_first
 from tools.support.choices import RandomSource, SeededRandom
 
-SEEDS = campaign(short=10, long=300)
+SEEDS = campaign(short=4, long=300)
 TREE = {"p": "root", "a": "p", "b": "p", "c": "root"}
 MIDNIGHT_MS = 86_400_000
 QUOTA_SPECS = (

@@ -121,7 +121,7 @@ def test_grants_satisfy_their_placement_rules(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=3)))
 def test_no_pending_request_fits(seed):
     """No plan, reservation or quota exists that could justify waiting."""
     walk, rng = TermsWalk(), SeededRandom(30_000 + seed)

@@ -42,7 +42,7 @@ def feasible_request(rng, number):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(campaign(short=4, long=40)))
+@pytest.mark.parametrize("seed", range(campaign(short=2, long=40)))
 def test_feasible_work_starts_without_an_order_loop_and_pools_return_to_their_minimum(seed):
     rng = random.Random(seed)
     pools = [

@@ -172,7 +172,7 @@ def run_stream(bottleneck, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(campaign(short=2, long=10)))
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=10)))
 @pytest.mark.parametrize("bottleneck", BOTTLENECKS)
 def test_overdue_request_starts_once_current_holders_end(bottleneck, seed):
     run_stream(bottleneck, seed)

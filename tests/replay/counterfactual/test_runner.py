@@ -76,7 +76,7 @@ def release_of(applied: machine.ApplyResult, row: int = 0) -> Release:
     return Release(outcome.subject, outcome.token, "a")
 
 
-@pytest.mark.parametrize("seed", slow_after_first([1, 2, 3]))
+@pytest.mark.parametrize("seed", slow_after_first(campaign(short=[1, 2], long=[1, 2, 3])))
 def test_no_overrides_reproduce_the_log_exactly(run: Run, seed: int):
     recorded = random_log(seed)
     report = run(evaluate(recorded, Overrides()))

@@ -284,7 +284,7 @@ HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(campaign(short=3, long=30)))
+@pytest.mark.parametrize("seed", range(campaign(short=2, long=30)))
 def test_no_reply_reveals_the_other_tenant(seed):
     rng = SeededRandom(seed)
     opening, min_run_ms = (PREEMPTED, BLOCKED, HELD)[seed % 3], (0, HOUR_MS)[seed % 2]

@@ -12,7 +12,7 @@ from raftalloc.core.model.commands import Release
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.watch import subscriptions
 from raftalloc.service.watch.subscriptions import EventFilter, FilterChange
-from tests.marks import slow_after_first
+from tests.marks import campaign, slow_after_first
 from tests.service.support.fakes import Replica, cpu_request, node, run_ready_tasks
 from tests.service.watch.support import Reader, SlowStore, watches_of
 from tools.support.choices import SeededRandom
@@ -73,7 +73,7 @@ class MultiFilterReader:
         await asyncio.wait([self.task])
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(6)))
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=2, long=6))))
 @pytest.mark.parametrize("from_index", [0, 1])
 def test_each_filter_receives_the_same_events_as_a_separate_stream(
     run: Run, seed: int, from_index: int, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,16 @@ def test_short_runs_exercise_every_client_without_violations():
 
 
 @pytest.mark.slow
+def test_stalls_end_only_abandoned_leases():
+    seeds = campaign(short=2, long=30)  # Seed 0 has one replica, and seed 1 has three.
+    code, report, output = simulate("--seeds", str(seeds), "--seconds", "25", "--faults", "stall")
+    assert report["violations"] == [], output
+    assert code == 0
+    assert report["counts"]["lease-expired"] >= seeds
+    assert report["counts"]["lease-renewed"] > 10 * seeds
+
+
+@pytest.mark.slow
 def test_time_limit_is_reported_and_fails_only_with_all_seeds():
     arguments = ("--seeds", "3", "--seconds", "1", "--minutes", "0.0001")
     code, report, output = simulate(*arguments)

@@ -121,7 +121,7 @@ def check_against_brute_force(seed, replicas=None):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
-    [range(40), pytest.param(range(40, campaign(short=120, long=300)), marks=pytest.mark.slow)],
+    [range(40), pytest.param(range(40, campaign(short=80, long=300)), marks=pytest.mark.slow)],
 )
 def test_overdue_requests_start_once_the_current_holders_have_ended(seeds):
     waited = sum(
