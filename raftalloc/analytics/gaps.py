@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftalloc.core.model.calendars import format_utc
+from raftalloc.core.model.calendars import OFFSET_WARNING_MS, format_utc
 from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.operations import LOST, OFFSET_WARNING_MS, STEP
+from raftalloc.core.model.operations import LOST, STEP
 from raftalloc.core.model.restores import RESTORE_PRINCIPAL, describe_loss
 
 STEPS_MAX: Final = 1_000

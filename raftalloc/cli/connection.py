@@ -28,7 +28,6 @@ from raftalloc.cli.option_groups import (
     with_flat_signature,
 )
 from raftalloc.cli.output import Exit
-from raftalloc.cli.suggestions import add_name_suggestion
 from raftalloc.client.client import Client
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import ConfigError, InvalidRequest, RaftallocError, Rejected
@@ -129,6 +128,8 @@ class Connection:
                 try:
                     return await operation(client)
                 except Rejected as error:
+                    from raftalloc.cli.suggestions import add_name_suggestion
+
                     await add_name_suggestion(client, error)
                     raise
 

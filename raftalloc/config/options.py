@@ -53,8 +53,22 @@ def option(
     return field(default=default, metadata=allowed)
 
 
-@dataclass(frozen=True, slots=True)
-class Storage:
+class _Options:
+    """Methods that `dataclass` would otherwise compile for each section, whenever a command starts."""
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash(tuple(vars(self).values()))
+
+    def __repr__(self) -> str:
+        values = ", ".join(f"{name}={value!r}" for name, value in vars(self).items())
+        return f"{type(self).__name__}({values})"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Storage(_Options):
     """Data location, snapshot interval and event retention."""
 
     data_dir: str = option("raftalloc-data")
@@ -78,8 +92,8 @@ _POLICIES: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Placement:
+@dataclass(frozen=True, eq=False, repr=False)
+class Placement(_Options):
     """The default placement policy."""
 
     policy: str = option("best_fit", choices=_POLICIES, weighted=True)
@@ -91,8 +105,8 @@ def _queue_option(name: str, default: int) -> Any:
     return option(default, low=low, high=high)
 
 
-@dataclass(frozen=True, slots=True)
-class Queue:
+@dataclass(frozen=True, eq=False, repr=False)
+class Queue(_Options):
     """Initial queue settings. After bootstrap, change them with `raftalloc queue set`."""
 
     order: str = option("priority_with_fairshare", choices=choice_names(Order))
@@ -112,8 +126,8 @@ class Queue:
     lost_timeout_ms: int = _queue_option("lost_timeout_ms", 0)
 
 
-@dataclass(frozen=True, slots=True)
-class Roles:
+@dataclass(frozen=True, eq=False, repr=False)
+class Roles(_Options):
     """Rights that apply in addition to the replicated bindings. Lists are separated by commas."""
 
     default: str = option("legacy", choices=("legacy", "none", "viewer", "agent"))
@@ -122,15 +136,15 @@ class Roles:
     operator: str = option("local")
 
 
-@dataclass(frozen=True, slots=True)
-class Fleet:
+@dataclass(frozen=True, eq=False, repr=False)
+class Fleet(_Options):
     """Node failure detection."""
 
     heartbeat_timeout_ms: int = option(10_000, low=500, high=_DAY_MS)
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
+@dataclass(frozen=True, eq=False, repr=False)
+class Limits(_Options):
     """Per-replica limits on message size, batch size and concurrency."""
 
     message_bytes: int = option(4 << 20, low=64 << 10, high=64 << 20)
@@ -142,8 +156,8 @@ class Limits:
     watch_buffer_entries: int = option(4_096, low=16, high=1 << 20)
 
 
-@dataclass(frozen=True, slots=True)
-class Raft:
+@dataclass(frozen=True, eq=False, repr=False)
+class Raft(_Options):
     """Raft timing and log sizes."""
 
     heartbeat_ms: int = option(50, low=10, high=10_000)
@@ -154,31 +168,31 @@ class Raft:
     segment_bytes: int = option(64 << 20, low=64 << 10, high=1 << 31)
 
 
-@dataclass(frozen=True, slots=True)
-class Timeouts:
+@dataclass(frozen=True, eq=False, repr=False)
+class Timeouts(_Options):
     """Timeouts for calls and for graceful shutdown."""
 
     call_ms: int = option(10_000, low=100, high=3_600_000)
     shutdown_ms: int = option(5_000, low=0, high=600_000)
 
 
-@dataclass(frozen=True, slots=True)
-class Recovery:
+@dataclass(frozen=True, eq=False, repr=False)
+class Recovery(_Options):
     """Recovery from a log entry that stops every replica."""
 
     pause_at: int = option(0, high=(1 << 63) - 1)
 
 
-@dataclass(frozen=True, slots=True)
-class Logging:
+@dataclass(frozen=True, eq=False, repr=False)
+class Logging(_Options):
     """Level and format of the logs on stderr."""
 
     level: str = option("info", choices=("debug", "info", "warning", "error"))
     format: str = option("console", choices=("console", "json"))
 
 
-@dataclass(frozen=True, slots=True)
-class Tls:
+@dataclass(frozen=True, eq=False, repr=False)
+class Tls(_Options):
     """Mutual TLS. Paths are relative to `directory`; `{name}` is a replica id or "client"."""
 
     mode: str = option("mutual", choices=("mutual", "off"))
@@ -188,8 +202,8 @@ class Tls:
     key: str = option("{name}-key.pem")
 
 
-@dataclass(frozen=True, slots=True)
-class Http:
+@dataclass(frozen=True, eq=False, repr=False)
+class Http(_Options):
     """The metrics and health port, which has no TLS or authentication."""
 
     beyond_loopback: str = option("refuse", choices=("refuse", "allow"))

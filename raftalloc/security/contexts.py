@@ -75,7 +75,8 @@ class PemReloader:
     def _adopt(self, pem: Pem) -> None:
         """Validate new contents and derive any state from them. Raises `ConfigError`."""
         if pem.certificate:
-            ContextPair(self.files, pem)
+            _build_context(ssl.PROTOCOL_TLS_CLIENT, self.files)
+            _require_unchanged(self.files, pem)
 
 
 class TlsContexts(PemReloader):
@@ -107,9 +108,7 @@ class ContextPair:
         """Load `files`, which must still hold `pem`. Raises `ConfigError`."""
         self._server = _build_context(ssl.PROTOCOL_TLS_SERVER, files)
         self._client = _build_context(ssl.PROTOCOL_TLS_CLIENT, files)
-        # The ssl module loads keys only by path, so it may have seen newer contents than `pem`.
-        if files.read() != pem:
-            raise ConfigError(f"{files.certificate}: changed while it was being read; try again")
+        _require_unchanged(files, pem)
 
     def new_channel(self, *, server: bool) -> TlsChannel:
         """Create one end of a connection."""
@@ -132,6 +131,12 @@ class ContextPair:
         except ChannelError as error:
             return str(getattr(error.__cause__, "verify_message", error))
         return ""
+
+
+def _require_unchanged(files: TlsFiles, pem: Pem) -> None:
+    # The ssl module loads keys only by path, so it may have seen newer contents than `pem`.
+    if files.read() != pem:
+        raise ConfigError(f"{files.certificate}: changed while it was being read; try again")
 
 
 def _build_context(protocol: int, files: TlsFiles) -> ssl.SSLContext:

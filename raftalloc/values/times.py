@@ -14,7 +14,6 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
 from typing import Final
-from zoneinfo import ZoneInfo
 
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
@@ -193,6 +192,8 @@ def _parse_absolute(text: str) -> datetime:
     if named := _NAMED_ZONE.fullmatch(text):
         text, name = named.groups()
         if "/" in name:
+            from zoneinfo import ZoneInfo  # Deferred: it is slow to import.
+
             zone = ZoneInfo(name)
         elif name.lower() == "local":
             zone = None

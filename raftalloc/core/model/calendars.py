@@ -9,6 +9,8 @@ WEEKLY: Final = 2
 MONTHLY: Final = 3
 PERIOD_NAMES: Final = {DAILY: "daily", WEEKLY: "weekly", MONTHLY: "monthly"}
 DAY_MS: Final = 86_400_000
+OFFSET_WARNING_MS: Final = 30_000
+"""The difference between two clocks from which operators are warned."""
 _EPOCH_WEEKDAY: Final = 3
 """The Unix epoch was a Thursday, three days after a Monday."""
 _MARCH_0000: Final = 719_468

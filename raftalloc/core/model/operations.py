@@ -11,8 +11,6 @@ from typing import Final
 STEP: Final = "step"
 LOST: Final = "lost"
 """The values of `LeaderTook.skipped`."""
-OFFSET_WARNING_MS: Final = 30_000
-"""The difference between two clocks from which operators are warned."""
 PLAUSIBLE_STEP_MS: Final = 30 * 86_400_000
 """A longer step or outage may be a wrong clock, which must not cost the history."""
 

@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
+from raftalloc.core.model.calendars import OFFSET_WARNING_MS
 from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
-from raftalloc.core.model.operations import OFFSET_WARNING_MS
 from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
