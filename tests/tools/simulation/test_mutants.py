@@ -48,6 +48,8 @@ BY_SEED = {
 """Mutants that a few short seeds catch, and the oracles that may catch each one."""
 STARTS = {
     "notice-dropped": 2,
+    "stall-ignored": 3,
+    "stalled-time-published": 3,
     "budget-holds-ignored": 5,
     "no-election-restriction": 3,
     "no-snapshots-sent": 1,
