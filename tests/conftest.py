@@ -35,9 +35,12 @@ _LONG_TIMEOUT_S = 6 * 3600
 _SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_cluster"}
 _SLOW_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 _CPU_BOUND_PATHS = (
+    "tests/analytics/",
     "tests/core/",
     "tests/conformance/",
     "tests/compat/test_decisions.py",
+    "tests/compat/test_named_rules.py",
+    "tests/test_scenarios.py",
     "tests/values/",
     "tests/tools/simulation/",
 )

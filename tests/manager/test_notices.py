@@ -42,9 +42,9 @@ def messages(monkeypatch):
     monkeypatch.setattr(retry, "URGENT_PING_AFTER_S", 600)
     received, receive = [], CallStream._receive
 
-    def record(stream, message):
+    def record(stream, message, **options):
         received.append("+".join(call.method.rpartition("/")[2] for call in message.calls))
-        receive(stream, message)
+        receive(stream, message, **options)
 
     monkeypatch.setattr(CallStream, "_receive", record)
     return received
