@@ -54,7 +54,8 @@ _LINGER_RESET: Final = struct.pack("ii", 1, 0)
 _TCP_INFO: Final = struct.Struct("=24xI112xI4xI")
 """The fields `unacked`, `segs_in` and `min_rtt` of Linux's `struct tcp_info`."""
 FRAME_BYTES_MAX: Final = (1 << 32) - 1
-CHILD_STOP_SECONDS: Final = 30.0
+CHILD_STOP_SECONDS: Final = 10.0
+"""Short enough that a stuck worker does not make the daemon miss its shutdown deadline."""
 _FRAME_HEADER: Final = struct.Struct(">I")
 _ZERO_FILL_BYTES: Final = 1 << 20
 _CHILD_BUFFER_BYTES: Final = 1 << 20

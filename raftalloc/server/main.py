@@ -114,7 +114,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Space can return, so a full disk must not stop the service manager from retrying.
         return _report_error(str(error), EXIT_SOFTWARE if is_disk_full(error) else EXIT_DIRECTORY)
     except (RaftallocError, OSError) as error:
-        log.exception("replica could not start")
+        log.exception("replica could not start or shut down")
         return _report_error(str(error), EXIT_SOFTWARE)
     return 0
 

@@ -16,6 +16,7 @@ _STORE_REMEDIES: Final = {
     "events": "replace this replica; if it is the only one, back it up and restore the backup",
     "snapshots": "check the disk; the next two snapshots replace it",
     "disk": "free some space or enlarge the volume; never delete files in the data directory",
+    "archive": "check storage.archive_dir and its mount; archiving resumes by itself",
     "writes": "check the disk; the replica serves again when the write returns",
 }
 
