@@ -29,11 +29,11 @@ def check_batch(request: Any) -> None:
             validation.max_items(field.name, items, BATCH_MAX)
 
 
-def check_nested(descriptor: Descriptor, data: bytes) -> None:
+def check_nested(message_type: Any, data: bytes) -> None:
     """Raise InvalidRequest if a serialized request has too many nested messages, or DecodeError."""
     if len(data) > UNCHECKED_BYTES_MAX:
         allowed = max(NESTED_MESSAGES_MAX, len(data) // NESTED_MESSAGE_BYTES_MIN)
-        _count_nested(descriptor, data, "", allowed)
+        _count_nested(message_type.DESCRIPTOR, data, "", allowed)
 
 
 def _count_nested(descriptor: Descriptor, data: bytes, prefix: str, allowed: int) -> int:

@@ -193,7 +193,7 @@ def parse_request(rpc: Rpc, data: bytes) -> Message:
 def parse_message(message_type: type[Parsed], data: bytes) -> Parsed:
     """Deserialize a request. Raises InvalidRequest."""
     try:
-        item_counts.check_nested(message_type.DESCRIPTOR, data)
+        item_counts.check_nested(message_type, data)
         return message_type.FromString(data)
     except DecodeError as error:
         expected = message_type.DESCRIPTOR.full_name

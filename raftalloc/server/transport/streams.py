@@ -88,6 +88,6 @@ async def map_ordered(
 async def _cancel(task: asyncio.Task[Any]) -> None:
     """Cancel a task, wait for it and discard its exception."""
     task.cancel()
-    (outcome,) = await asyncio.gather(task, return_exceptions=True)
-    if isinstance(outcome, BaseException):
-        drop_tracebacks(outcome)
+    outcomes = await asyncio.gather(task, return_exceptions=True)
+    if isinstance(outcomes[0], BaseException):
+        drop_tracebacks(outcomes[0])

@@ -1,6 +1,6 @@
 """The memory of a default replica under three grants a second, each for a new agent type and workflow.
 
-Its clock advances by ten seconds between batches, so the run covers twelve hours. The table of
+Its clock advances by 100 seconds between batches, so the run covers twelve hours. The table of
 implicit quotas is full after six.
 """
 
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 NAME: Final = "names"
 HOURS: Final = 12
-STEP_SECONDS: Final = 10
+STEP_SECONDS: Final = 100
 GRANTS_PER_STEP: Final = 3 * STEP_SECONDS
 STEPS_PER_HOUR: Final = 3_600 // STEP_SECONDS
-STEPS_PER_HOUR_QUICK: Final = 2
+STEPS_PER_HOUR_QUICK: Final = 1
 SETTLE_SECONDS: Final = 1.5
 _REPLICA: Final = "n1"
 
@@ -41,7 +41,9 @@ async def measure(context: Context) -> None:
         await running.start_rollups()
         pid = cluster.pid(_REPLICA)
         async with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client:
-            node = fleet_pb2.RegisterNodeRequest(node_id="n", capacity={"cpu": 64_000}, static=True)
+            node = fleet_pb2.RegisterNodeRequest(
+                node_id="n", capacity={"cpu": 640_000}, static=True
+            )
             await client.fleet.register_node(node)
             for hour in range(HOURS + 1):
                 for step in range(max(hour - 1, 0) * steps, hour * steps):
