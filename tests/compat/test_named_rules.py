@@ -34,6 +34,18 @@ WITHOUT_LOG = {
     ("short_settle", 3),
     # A log reads this rule only while it passes through version 2.
     ("lenient_matching", 3),
+    ("lenient_matching", 4),
+    # The leader applies this rule to a bill before it writes the log.
+    ("costed_calls", 4),
+    # Only a log that fills the session table shows this rule.
+    ("session_eviction", 4),
+    # No recorded log shows this rule. Directed tests cover it under versions 3 and 4.
+    ("searches_first", 4),
+    # Version 3 has logs for these, but none of version 4 depends on them.
+    ("short_settle", 4),
+    ("booked_agent_limits", 4),
+    ("bursts_beside_reservations", 4),
+    ("node_id_matching", 4),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [

@@ -99,9 +99,9 @@ def test_bad_follow_names_the_field(run, fields):
 def test_follower_forwards_background_calls_in_one_message(run, free_ports, monkeypatch):
     sizes, receive = [], multiplex.CallStream._receive
 
-    def record(stream, message):
+    def record(stream, message, **options):
         sizes.append(len(message.calls))
-        receive(stream, message)
+        receive(stream, message, **options)
 
     monkeypatch.setattr(multiplex.CallStream, "_receive", record)
 
