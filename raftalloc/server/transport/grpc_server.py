@@ -7,6 +7,7 @@ Connections are capped so that clients cannot exhaust the replica's file descrip
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import aclosing
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -83,6 +84,7 @@ class GrpcServer:
             on_refusal: Called with the peer's address when a client that does not redial by itself
                 is told to try another replica.
         """
+        logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
         self._dispatcher = dispatcher
         self._tls_files = tls
         self._cluster_id = cluster_id
@@ -363,6 +365,12 @@ def _explain_rejection(names: tuple[bytes, ...], cluster_id: str) -> str:
 @lru_cache(maxsize=CONNECTIONS_MAX)
 def _serial_and_expiry(pem: bytes) -> tuple[str, int]:
     return read_serial_and_expiry(pem)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Reject gRPC's report that it could not reply to a call that had ended, usually at its deadline."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, grpc.aio.InternalError)
 
 
 def _set_trailing(context: _Context, call: Call) -> None:
