@@ -35,13 +35,26 @@ def accepts(context, parameter, value):
     return True
 
 
+def is_meaningful(parameter, value):
+    return (parameter.metavar, value) == ("DURATION", "inf") or (parameter.name, value) == (
+        "seed",
+        "-1",
+    )
+
+
+def test_negative_seed_is_still_accepted():
+    seeds = [each for each in numeric_parameters() if each[1].name == "seed"]
+    assert seeds
+    assert all(accepts(context, parameter, "-1") for context, parameter in seeds)
+
+
 def test_every_numeric_option_is_bounded():
     found = list(numeric_parameters())
     accepted = [
         (context.command.name, parameter.name, value[:23])
         for context, parameter in found
         for value in BAD
-        if accepts(context, parameter, value) and (parameter.metavar, value) != ("DURATION", "inf")
+        if accepts(context, parameter, value) and not is_meaningful(parameter, value)
     ]
     assert len(found) > 200
     assert accepted == []

@@ -21,6 +21,7 @@ from raftalloc.cli.commands.demo.with_ui import run_with_ui
 from raftalloc.cli.connection import exit_on_error, local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.cli.output import Exit
+from raftalloc.cli.plain_values import NUMBER_MAX
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import InvalidRequest
 
@@ -55,7 +56,7 @@ Seconds = Annotated[
         help="Workload duration (default: 60s, or 20s with --quick).",
     ),
 ]
-Seed = Annotated[int, typer.Option(help="Random seed for the workload.")]
+Seed = Annotated[int, typer.Option(min=-NUMBER_MAX, help="Random seed for the workload.")]
 Keep = Annotated[
     bool, typer.Option("--keep", help="Keep the data directory even if the run passes.")
 ]
