@@ -389,6 +389,10 @@ class Consensus(Protocol):
         """Whether this replica is the leader and has applied an entry of its own term."""
 
     @property
+    def is_transferring(self) -> bool:
+        """Whether this leader rejects proposals because it is transferring leadership."""
+
+    @property
     def role(self) -> str:
         """The Raft role: `leader`, `follower` or `candidate`."""
 

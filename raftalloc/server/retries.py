@@ -45,6 +45,9 @@ if TYPE_CHECKING:
 
 CATCHING_UP_MAX: Final = 1_024
 """Small refused calls that a follower holds while it catches up."""
+HELD_CALLS_MAX: Final = 4_096
+HELD_BYTES_MAX: Final = 16 << 20
+"""Refused calls that may wait to be looked up or answered. Further ones keep their refusal."""
 _Idempotencies: Final = unparsed.build_collecting_type(
     allocator_pb2.AllocateRequest.DESCRIPTOR, "idempotency"
 )
@@ -61,6 +64,21 @@ class RetryDetector:
         self._authorizer = authorizer
         self._leadership = leadership
         self._catching_up = 0
+        self._held_calls = 0
+        self._held_bytes = 0
+
+    def try_hold(self, size: int) -> bool:
+        """Count a refused call, which no other limit covers. If this returns True, call `release`."""
+        is_too_large = size > BULK_BYTES_MIN and self._held_bytes >= HELD_BYTES_MAX
+        if is_too_large or self._held_calls >= HELD_CALLS_MAX:
+            return False
+        self._held_calls += 1
+        self._held_bytes += size
+        return True
+
+    def release(self, size: int) -> None:
+        self._held_calls -= 1
+        self._held_bytes -= size
 
     async def is_retry(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
         """Return whether any operation of a request has been applied. Call this outside the gate."""

@@ -8,11 +8,14 @@ import pytest
 from raftalloc.api.v1 import access_pb2, quotas_pb2, throttle_pb2
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
-from raftalloc.errors import Overloaded
+from raftalloc.core import work
+from raftalloc.errors import NotLeader, Overloaded
+from raftalloc.server import retries
 from raftalloc.server.auth.authorizer import Authorizer
-from raftalloc.server.rpc import Call
+from raftalloc.server.rpc import STREAM, Call
 from raftalloc.server.transport import interceptors
 from raftalloc.server.transport.admission import Admission
+from raftalloc.service.fsm.gate import WORK_BUDGET
 from raftalloc.service.leader import backlog
 from raftalloc.service.leader.space_guard import SpaceGuard
 from tests.server.support.calls import (
@@ -126,6 +129,28 @@ def test_retry_returns_its_grant_while_new_work_is_refused(tmp_path, run, refusi
     run(scenario())
 
 
+def test_refused_calls_beyond_the_limit_are_not_held_for_a_lookup(
+    tmp_path, run, refusing, monkeypatch
+):
+    monkeypatch.setattr(retries, "HELD_CALLS_MAX", 2)
+
+    async def scenario():
+        async with embedded_transport(tmp_path) as transport:
+            await set_up(transport)
+            first = await call(transport, "Allocator/Allocate", keyed("k"))
+            gate = transport._dispatcher._gate
+            with refusing("calls"):
+                long_step = gate.call(work.spend, 10 * WORK_BUDGET)
+                calls = [call(transport, "Allocator/Allocate", keyed("k")) for _ in range(3)]
+                *held, refused = await asyncio.gather(*calls, return_exceptions=True)
+                await long_step
+                later = await call(transport, "Allocator/Allocate", keyed("k"))
+            assert isinstance(refused, Overloaded)
+            assert [granted_ids(each) for each in (*held, later)] == [granted_ids(first)] * 3
+
+    run(scenario())
+
+
 def test_retries_of_other_writes_succeed_while_they_are_refused(tmp_path, run, refusing):
     def permit(permit_id):
         return throttle_pb2.AcquireRequest(caller=CALLER, cost={"requests": 1}, permit_id=permit_id)
@@ -211,5 +236,33 @@ def test_follower_at_its_limit_forwards_a_retry(tmp_path, run, free_ports, refus
                 )
             assert granted_ids(retried) == granted_ids(first)
             assert isinstance(new, Overloaded)
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_follower_does_not_forward_a_stream_batch_behind_a_shed_one(tmp_path, run, free_ports):
+    async def scenario():
+        async with running_cluster(tmp_path, free_ports) as cluster:
+            leader = await cluster.leader()
+            follower, _ = await cluster.followers()
+            await register(leader.transport)
+            opened = await call_rpc(
+                leader.transport, "Allocator/OpenSession", pb.OpenSessionRequest()
+            )
+
+            def rows(count):
+                columns = {"session": [opened.session] * count, "sequence": range(1, count + 1)}
+                return pb.ApplyRequest(forms=[allocate_request()], form=[1] * count, **columns)
+
+            await call_rpc(leader.transport, "Allocator/Apply", rows(1))
+            dispatcher = follower.replica.dispatcher
+            behind_shed = Call(metadata={STREAM: "s"}, refusal=Overloaded("shed"))
+            with pytest.raises(NotLeader):
+                await dispatcher.unary(
+                    dispatcher.rpcs[f"/{PACKAGE}.Allocator/Apply"],
+                    rows(2).SerializeToString(),
+                    behind_shed,
+                )
 
     run(scenario())

@@ -332,6 +332,11 @@ class RaftNode:
         if isinstance(error, Exception):
             self.fail(error)
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this leader rejects proposals because it is transferring leadership."""
+        return self._transferring
+
     async def transfer_leadership(self, to_replica_id: str) -> str:
         """Transfer leadership and return the new leader's id.
 

@@ -205,7 +205,11 @@ class Writer:
         return isinstance(envelope.command, NEW_WORK) and not self._is_retry(envelope)
 
     def _is_retry(self, envelope: CommandEnvelope) -> bool:
-        return self._find_stored_outcome(envelope) is not None
+        outcome = self._find_stored_outcome(envelope)
+        if outcome is None:
+            return False
+        # This rejection is for a new key, and is not stored.
+        return outcome.rejection is None or outcome.rejection.code != rejections.KEYS_EXHAUSTED
 
     def check(self, call: Call, command: Command) -> None:
         """Raise Forbidden or InvalidRequest if the caller cannot submit a command in this state."""

@@ -180,9 +180,14 @@ class Dispatcher:
                 call.refusal = drop_tracebacks(error)
             if on_refusal is not None:
                 on_refusal(call.refusal)
-        if not await self._retries.is_retry(rpc, request, call):
+        if not self._retries.try_hold(size):
             raise call.refusal
-        return await self._interceptor.unary(rpc, call, work, get_rank, size)
+        try:
+            if not await self._retries.is_retry(rpc, request, call):
+                raise call.refusal
+            return await self._interceptor.unary(rpc, call, work, get_rank, size)
+        finally:
+            self._retries.release(size)
 
     def stream(
         self, rpc: Rpc, request: bytes | Message, call: Call
@@ -274,7 +279,9 @@ class Dispatcher:
                 raise self._leadership.no_leader_error()
             if leader == self._leadership.own_address:
                 raise NoLeader("this replica is still becoming the leader; try again")
-            if HOP in call.metadata:
+            # The leader would not know of the refusal, and would apply new rows out of stream order.
+            is_shed_batch = call.refusal is not None and rpc.is_batch and STREAM in call.metadata
+            if HOP in call.metadata or is_shed_batch:
                 raise NotLeader(leader)
             await self._authorizer.check_forwardable(call)
             self._interceptor.record_forward(rpc)

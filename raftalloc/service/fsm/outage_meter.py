@@ -2,7 +2,7 @@
 
 The leader marks each moment at which it could take a renewal into a log entry. A longer interval
 between two marks than `LATENCY_SECONDS` is a stall, whatever its cause: a paused process, a lack of
-CPU, a hung disk, a long step of the state machine or an unreachable quorum.
+CPU, a hung disk, a long step of the state machine, an unreachable quorum or a slow leadership transfer.
 
 Only the excess over `LATENCY_SECONDS` counts. Time therefore passes even for a leader that stalls
 again and again, and abandoned leases still expire.

@@ -380,6 +380,10 @@ class Proposer:
                 if self.is_active_leader:
                     await self._propose_batch()
 
+    def _mark_serving(self) -> None:
+        if not self._consensus.is_transferring:
+            self._outages.mark()
+
     async def _mark_while_idle(self) -> None:
         """Tell idleness from a stall. This task waits for the CPU and the gate as a renewal would."""
         while True:
@@ -387,7 +391,7 @@ class Proposer:
             self._took_lead.clear()
             while self.is_active_leader:
                 if self._is_idle:
-                    self._outages.mark()
+                    self._mark_serving()
                 await self.bulk_turns.clock.sleep(MARK_INTERVAL_SECONDS)
 
     async def _wait_for_batches(self) -> None:
@@ -444,7 +448,7 @@ class Proposer:
             return False
         self._established_term = term
         self._clock.confirm_leadership(term)
-        self._outages.mark()
+        self._mark_serving()
         self._took_lead.set()
         for rejection in filter(None, (each.rejection for each in applied.outcomes)):
             logger.warning(
@@ -466,7 +470,7 @@ class Proposer:
         try:
             with self._clock.stepping(step_ms):
                 at_ms = self._stamp()
-                self._outages.mark()
+                self._mark_serving()
                 # A resumed machine can see a stall and a step at once, and this entry spans both.
                 gap_ms = step_ms + self._outages.uncompensated_ms
                 is_step = self._engine.rules_version >= RULES_3
@@ -503,7 +507,7 @@ class Proposer:
         if not chosen:
             return
         at_ms = self._stamp()
-        self._outages.mark()  # After the timestamp, so that the extension covers a stall just before it.
+        self._mark_serving()  # After the timestamp, so that the extension covers a stall just before it.
         gap_ms = due_extension_ms(self._outages, self._engine.state, at_ms)
         # An entry of its own could stall too, and the renewals would never get their turn.
         extension = (CommandEnvelope(TakeLead(self._replica_id, gap_ms)),) if gap_ms else ()
@@ -519,7 +523,7 @@ class Proposer:
         if gap_ms:
             self._outages.clear()
             logger.warning("extended leases after a stall of the leader", gap_ms=gap_ms)
-        self._outages.mark()
+        self._mark_serving()
         used_fast_path = (
             isinstance(applied.outcomes, Outcomes)
             and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX

@@ -38,6 +38,7 @@ class WaitingRoom:
         self._engine = engine
         self._consensus = consensus
         self._proposer = proposer
+        self._outages = cluster_clock.outages
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._turns = Turns()
@@ -116,7 +117,10 @@ class WaitingRoom:
         try:
             if self._proposer.is_active_leader:
                 state = self._engine.state
-                return self._turns.wake_due(state, now_ms), self._turns.collect_drops(state, now_ms)
+                wake_ms = self._turns.wake_due(state, now_ms)
+                # Sleepers cannot poll during a stall. Its extension gives them time to return.
+                if self._outages.is_serving:
+                    return wake_ms, self._turns.collect_drops(state, now_ms)
         except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
             self._engine.guard.report("rate_waiters", error)
         return now_ms + CHECK_MS, []

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from raftalloc.core import work
 from raftalloc.core.model.commands import CommandEnvelope, Renew, Tick
 from raftalloc.core.model.events import LOST, READY
 from raftalloc.core.model.rules import RULES
+from raftalloc.errors import NoLeader
 from raftalloc.service.fsm.gate import WORK_BUDGET
 from tests.service.leader.ticking_replica import TickingReplica
 from tests.service.support.fakes import cpu_request, node, run_ready_tasks
@@ -60,7 +62,16 @@ async def starve(replica, seconds):
     await replica.clock.advance(seconds, step=1)
 
 
-every_stall = pytest.mark.parametrize("stall", [pause_process, hang_disk, run_long_step, starve])
+async def fail_to_transfer(replica, seconds):
+    with mock.patch.multiple(
+        replica.consensus, is_transferring=True, propose=mock.AsyncMock(side_effect=NoLeader)
+    ):
+        await serve(replica, seconds)
+
+
+every_stall = pytest.mark.parametrize(
+    "stall", [pause_process, hang_disk, run_long_step, starve, fail_to_transfer]
+)
 
 
 def extensions(replica):

@@ -95,6 +95,7 @@ class FakeConsensus:
     def __init__(self, apply: Callable[[int, bytes], object]) -> None:
         self.apply = apply
         self.is_leader = True
+        self.is_transferring = False
         self.role = "leader"
         self.leader_id = REPLICA_ID
         self.term = 1
