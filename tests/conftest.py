@@ -40,6 +40,7 @@ _CPU_BOUND_PATHS = (
     "tests/conformance/",
     "tests/compat/test_decisions.py",
     "tests/compat/test_named_rules.py",
+    "tests/scenarios/",
     "tests/test_scenarios.py",
     "tests/values/",
     "tests/tools/simulation/",

@@ -8,6 +8,7 @@ without a declared range takes 0 to `NUMBER_MAX`, which the API's 64-bit fields 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import partial
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from typer.models import ParameterInfo
 
 NUMBER_MAX: Final = (1 << 63) - 1
+_NOT_PLAIN: Final = object()
 _NUMBERS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")}
 
 
@@ -42,11 +44,10 @@ def _process_value(
     kind, info, *constraints = get_args(annotation)
     is_missing = parameter.required and parameter.value_is_missing(value)
     if not (constraints or is_missing):
-        try:
+        plain = _NOT_PLAIN
+        with suppress(ValueError):  # Typer then converts the value, or reports the error.
             plain = _convert(value, kind, info)
-        except ValueError:
-            pass
-        else:
+        if plain is not _NOT_PLAIN:
             return parameter.callback(context, parameter, plain) if parameter.callback else plain
     converted = validate(context, value)
     low = 0 if info.min is None else info.min

@@ -83,7 +83,8 @@ def build_calls(channel: Any) -> list[Callable[[], Awaitable[None]]]:
 
     async def unary(method: str, data: bytes, **options: Any) -> None:
         call = channel.unary_unary(f"{_PACKAGE}.{method}")(data, **options)
-        assert await call.code() is not grpc.StatusCode.OK
+        code = await call.code()
+        assert code is not grpc.StatusCode.OK
 
     async def cancel() -> None:
         call = channel.unary_unary(f"{_PACKAGE}.Allocator/Allocate")(long_name)
@@ -92,11 +93,13 @@ def build_calls(channel: Any) -> list[Callable[[], Awaitable[None]]]:
 
     async def watch() -> None:
         call = channel.unary_stream(f"{_PACKAGE}.Events/Watch")(long_filter)
-        assert await call.code() is not grpc.StatusCode.OK
+        code = await call.code()
+        assert code is not grpc.StatusCode.OK
 
     async def stream() -> None:
         call = channel.stream_stream(f"{_PACKAGE}.Allocator/AllocateStream")(iter([long_name]))
-        assert await call.code() is not grpc.StatusCode.OK
+        code = await call.code()
+        assert code is not grpc.StatusCode.OK
 
     async def send_multiplexed() -> None:
         messages = channel.stream_stream(multiplex.PATH)(iter([multiplexed]))
