@@ -36,6 +36,8 @@ _SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_clus
 _SLOW_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 _CPU_BOUND_PATHS = (
     "tests/analytics/",
+    "tests/client/throttle/test_pacing.py",
+    "tests/client/throttle/test_state.py",
     "tests/core/",
     "tests/conformance/",
     "tests/compat/test_decisions.py",
@@ -125,14 +127,15 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect slow tests unless --all is given, and schedule the files with long tests first.
+    """Deselect the tests of higher tiers, and schedule the files with slow tests first.
 
     An idle worker steals from the end of another's queue. With this order, clusters of real
     processes rarely overlap, and a file's tests stay together to share their fixtures.
     """
-    if not config.getoption("--all"):
-        config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker("slow")])
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    for option, marker in (("--long", "long"), ("--all", "slow")):
+        if not config.getoption(option):
+            config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker(marker)])
+            items[:] = [item for item in items if not item.get_closest_marker(marker)]
     if hasattr(config, "workerinput"):
         long = {i.path for i in items if any(map(i.get_closest_marker, ("slow", "cluster")))}
         items.sort(key=lambda item: item.path not in long)

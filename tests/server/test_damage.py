@@ -14,7 +14,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
 from raftalloc.config import embedded_config
-from raftalloc.errors import RaftallocError
+from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.security import key_files
 from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.server.offline_backup import back_up_directory
@@ -34,7 +34,10 @@ async def grant(client, count):
 
 
 async def problems_of(client, **options):
-    while not (status := await client.admin.status(**options)).store_problems:  # noqa: ASYNC110
+    while True:
+        with suppress(Unavailable):  # The client may not have reconnected to a restarted replica.
+            if (status := await client.admin.status(**options)).store_problems:
+                break
         await asyncio.sleep(0.05)
     assert list(find_problems([status]))
     return list(status.store_problems)

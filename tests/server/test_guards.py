@@ -141,7 +141,6 @@ def test_size_limit_applies_during_decompression(cluster, check):
 
     async def scenario(_: GrpcTransport) -> None:
         gzip = grpc.Compression.Gzip
-        await until(lambda: "fast path" in cluster.log("n1").read_text())
         assert await send_raw(cluster, VALID, compression=gzip) is Code.OK
         before = peak_bytes()
         expands = VALID + unknown_field(bytes(250 << 20))

@@ -78,7 +78,7 @@ def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.long
 def test_aged_benchmark_compares_the_end_of_a_run_with_its_first_third(run_bench):
     report = run_bench("aged")
     assert report["aged"]["tasks"]["median"] == 300

@@ -49,6 +49,7 @@ def chaos(directory: Path, arguments: str) -> tuple[subprocess.CompletedProcess[
     return result, json.loads((directory / "report.json").read_text())
 
 
+@pytest.mark.long
 @cluster_test
 def test_command_passes_every_check_and_removes_its_data(tmp_path):
     faults = ["restart", "pause", "kill" if unavailable_reason() else "power"]
@@ -83,6 +84,7 @@ def test_power_cut_without_encryption_loses_no_write(tmp_path, run):
     assert len(report.failovers_ms) == rounds
 
 
+@pytest.mark.long
 @cluster_test
 def test_power_cut_detects_a_missing_fdatasync(tmp_path, run):
     # The kernel may happen to flush before a cut, so allow three attempts.

@@ -83,6 +83,7 @@ TABLE: Final = {
     "raftalloc.errors": CALLER,
     "raftalloc.installation": CALLER,
     "raftalloc.memory": CALLER,
+    "raftalloc.small_files": CALLER,
     "raftalloc.ports": CALLER,
     "raftalloc.system": CALLER,
     "raftalloc.values": CALLER,
