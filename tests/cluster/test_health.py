@@ -71,9 +71,8 @@ async def hang_the_leaders_disk(cluster, client):
         switch.unlink()
     assert code == 1
     assert f"{leader}: the disk has not finished a write" in problems
-    (column,) = (each for each in table.columns if str(each.header) == "BEHIND")
-    behind = dict(zip(cluster.replica_ids, column.cells, strict=True))
-    assert int(str(behind[leader])) >= 29
+    leader_row = table.rows[cluster.replica_ids.index(leader)]
+    assert int(leader_row[table.columns.index("BEHIND#")]) >= 29
     await wait_until_healthy(cluster)
 
 

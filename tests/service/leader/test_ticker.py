@@ -9,6 +9,7 @@ import pytest
 from raftalloc.core.model.commands import Drain, RegisterNode
 from raftalloc.core.model.events import LOST, READY
 from raftalloc.errors import NoLeader, NotLeader
+from raftalloc.service.fsm import outage_meter
 from tests.service.leader.ticking_replica import TickingReplica
 from tests.service.support.fakes import cpu_request, node
 
@@ -194,7 +195,9 @@ def test_removed_nodes_are_forgotten(run: Run):
 
 
 @pytest.mark.slow
-def test_blocked_drain_is_retried_with_backoff(run: Run):
+def test_blocked_drain_is_retried_with_backoff(run, monkeypatch):
+    monkeypatch.setattr(outage_meter, "LATENCY_SECONDS", 60)  # The clock's steps are not stalls.
+
     async def scenario() -> None:
         replica = await TickingReplica().open()
         await replica.submit(node("n1"), cpu_request())

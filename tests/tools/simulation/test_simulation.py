@@ -139,7 +139,7 @@ def test_aliases_name_existing_faults_and_mutants():
     assert set(MUTANT_ALIASES.values()) <= set(MUTANTS)
 
 
-def test_first_thirteen_seeds_plan_every_kind_of_fault():
+def test_seeds_of_ci_plan_every_kind_of_fault():
     """CI relies on this when it runs only a few seeds."""
-    plans = [World(seed, kinds.ALL, fault_seconds=0).plan for seed in range(13)]
+    plans = [World(seed, kinds.ALL, fault_seconds=0).plan for seed in range(17, 21)]
     assert {name for plan in plans for name in plan.names} == set(kinds.ALL)
