@@ -127,8 +127,7 @@ def test_starts_in_large_batches_keep_their_rate():
     assert 120_000 < earliest < 360_000 < latest < 720_000
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.long
 def test_ranges_hold_most_real_starts_and_beat_the_recent_median_wait():
     found = score(range(10, 14), every=10, predict=extrapolate, arrivals=1500)
     assert found.queued >= 200
