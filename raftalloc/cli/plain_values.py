@@ -42,7 +42,7 @@ def _process_value(
     parameter: Any, annotation: Any, validate: Callable[[Any, Any], Any], context: Any, value: Any
 ) -> Any:
     kind, info, *constraints = get_args(annotation)
-    is_missing = parameter.required and parameter.value_is_missing(value)
+    is_missing = parameter.required and (not value or parameter.value_is_missing(value))
     if not (constraints or is_missing):
         plain = _NOT_PLAIN
         with suppress(ValueError):  # Typer then converts the value, or reports the error.
@@ -51,7 +51,7 @@ def _process_value(
             return parameter.callback(context, parameter, plain) if parameter.callback else plain
     converted = validate(context, value)
     low = 0 if info.min is None else info.min
-    for number in converted if isinstance(converted, list) else [converted]:
+    for number in converted if isinstance(converted, list | tuple) else [converted]:
         if type(number) in _NUMBERS and not low <= number <= NUMBER_MAX:
             problem = f"{show(number)} is out of range; use {low} to {info.max or NUMBER_MAX}"
             raise typer.BadParameter(problem, context, parameter)

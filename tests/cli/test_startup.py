@@ -40,9 +40,11 @@ def test_command_imports_only_what_it_uses(words):
 
 def outcome(convert, *arguments):
     try:
-        return repr(convert(*arguments))
+        value = convert(*arguments)
     except typer.BadParameter as error:
         return f"{type(error).__name__}: {error}"
+    # Typer's versions differ in the type of sequence, and later turn either into a list.
+    return repr(list(value) if isinstance(value, tuple) else value)
 
 
 def test_plain_values_are_converted_as_by_typer():

@@ -131,7 +131,7 @@ def test_hypothetical_request_gets_the_answer_of_a_real_one_and_changes_nothing(
     assert forecast(log.state, request=too_large).estimate(HYPOTHETICAL).unknown == "REJECTED"
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.long
 def test_ranges_hold_most_real_starts_and_beat_the_recent_median_wait():
     # Neighbours in a queue err together, so sample several workloads instead of all of one.
     found = score(range(8), every=6)
