@@ -222,9 +222,14 @@ class World:
         self.counts["healed_ms"] += int((self.loop.now - started) * 1000)
         for task in tasks:
             task.cancel()
+        is_undetected = False
         while self._may_keep_waiting(started):
             await self._advance(0.2)
-            if self._has_converged() and not self._has_undetected_divergence():
+            if not self._has_converged():
+                continue
+            # This forces a checkpoint, whose entries may still be in flight at the deadline.
+            is_undetected = self._has_undetected_divergence()
+            if not is_undetected:
                 processes = [self.processes[name] for name in self.ids if name in self.processes]
                 self._check(self.log.check_converged, processes)
                 for process in processes:
@@ -232,7 +237,7 @@ class World:
                 await self._probe_limiters(tasks)
                 await self._check_time_catches_up()
                 return
-        if not self._violation and self._has_converged():
+        if not self._violation and is_undetected:
             self.report_violation("digests", f"{self.flipped.name} diverged without detection")
         statuses = ", ".join(self._describe(name) for name in self.ids)
         self.report_violation(
