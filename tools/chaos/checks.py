@@ -207,13 +207,15 @@ class Rollups(Check):
         self._grants: Counter[str] = Counter()
         self._levels: Counter[str] = Counter()
         self._moments: Counter[str] = Counter()
+        self._previous_ms = 0
 
     def observe(self, entry: Entry) -> None:
         for event in entry.events:
             if isinstance(event, ev.LeaderTook):
                 if event.skipped:
-                    self._skip(entry.at_ms - event.gap_ms, entry.at_ms)
+                    self._skip(max(entry.at_ms - event.gap_ms, self._previous_ms), entry.at_ms)
                 self._stop_overdue(entry.at_ms)
+        self._previous_ms = entry.at_ms
         self._compare(entry.at_ms)
         for event in entry.events:
             grant = self._charged.get(getattr(event, "allocation_id", 0))

@@ -472,7 +472,8 @@ class Proposer:
                 at_ms = self._stamp()
                 self._mark_serving()
                 # A resumed machine can see a stall and a step at once, and this entry spans both.
-                gap_ms = step_ms + self._outages.uncompensated_ms
+                unlogged_ms = max(0, at_ms - step_ms - self._engine.state.now_ms)
+                gap_ms = step_ms + min(self._outages.uncompensated_ms, unlogged_ms)
                 is_step = self._engine.rules_version >= RULES_3
                 command = CommandEnvelope(TakeLead(self._replica_id, gap_ms, step=is_step))
                 await self._propose(self._encode((command,), at_ms))
