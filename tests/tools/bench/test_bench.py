@@ -72,9 +72,10 @@ def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
-    figures = run_bench("busy", "--case", "replica")["busy"]
-    assert figures["replica_grants_per_cpu"]["median"] > 0
-    assert figures["replica_from_queue"]["median"] > 0
+    report = run_bench("busy", "--case", "deep")
+    for name in "grants_per_cpu", "from_queue", "medium_p99", "critical_p99", "rollup_cpu":
+        assert report["busy"][f"deep_{name}"]["median"] > 0
+    assert report["ratios"] == {}, "a quick run saturates nothing"
 
 
 @pytest.mark.cluster

@@ -51,6 +51,8 @@ class Generators:
         self._log = directory / "agents.log"
         self._target = target
         self.children: list[Child] = []
+        self.calls = 0
+        """The sum of `Tally.calls` over all that was collected."""
         self._started: Counter[str] = Counter()
 
     async def __aenter__(self) -> Self:
@@ -84,7 +86,10 @@ class Generators:
             total.lost_tasks += part.lost_tasks
             total.connections += part.connections
             total.grant_seconds += part.grant_seconds
+            for priority, seconds in part.call_seconds.items():
+                total.call_seconds.setdefault(priority, []).extend(seconds)
             total.errors.update(part.errors)
+        self.calls += total.calls
         assert not total.errors, f"agents failed: {total.errors.most_common(3)}"
         return total
 
@@ -107,12 +112,13 @@ async def main(target: str) -> None:
             tasks.extend(asyncio.create_task(run_agent(name=name, **arguments)) for name in names)
             return None
         if command == "begin":
-            busy.BEGIN.set()
+            busy.START.begin(**arguments)
             return None
         gc.freeze()  # A full collection over many agents would count as latency.
         result = {field.name: getattr(tally, field.name) for field in fields(tally)}
         tally.calls = tally.queued_grants = 0
         tally.grant_seconds = []
+        tally.call_seconds = {}
         return result
 
     await serve_commands(handle)

@@ -68,9 +68,11 @@ async def set_up(cluster: LocalCluster, load: Load) -> None:
             await manager.set_quota("agent", {}, budgets=budgets)
 
 
-async def measure(directory: Path, load: Load, seconds: float) -> Results:
+async def measure(
+    directory: Path, load: Load, seconds: float, kind: type[LocalCluster] = LocalCluster
+) -> Results:
     """Measure one replica, or the baseline server that the load is for."""
-    async with LocalCluster.create(directory, replicas=1, any_ports=True) as cluster:
+    async with kind.create(directory, replicas=1, any_ports=True) as cluster:
 
         async def log_index() -> int:
             return (await cluster.status("n1", seconds=30)).applied_index

@@ -29,6 +29,8 @@ class Tally:
     connections: int = 0
     """Counted from the start, like `errors`."""
     grant_seconds: list[float] = field(default_factory=list)
+    call_seconds: dict[str, list[float]] = field(default_factory=dict)
+    """The latencies of the busy workload's `Allocate` calls with their retries, by priority."""
     errors: Counter[str] = field(default_factory=Counter)
 
 

@@ -6,11 +6,15 @@ handles, since thousands of those need more CPU than the replica.
 In the mode `queued`, an agent submits its next task before it releases the last. The fleet then stays
 full and the queue keeps its depth, however slow the replica is. Its calls do not time out, so that
 retries cannot make a slow replica look slower still. In the mode `busy`, they time out like the client's.
+
+Agents with a period start a task once per period, whatever the replica's speed. Their latency counts from
+the time that the call was due, which avoids coordinated omission.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from contextlib import suppress
 from functools import cache
@@ -39,13 +43,27 @@ from tools.bench.busy import workload
 
 MODES: Final = ("busy", "queued")
 SPEED_UP: Final = 40
-"""Tasks run this many times faster than in `workload`, so that a thousand agents saturate a replica."""
+"""Tasks run this many times faster than in `workload`, so that 2,000 agents can offer 1,780 tasks a second."""
 LEASE_SECONDS: Final = 30
-BEGIN: Final = asyncio.Event()
-"""Set once the agents have connected, so that handshakes are not part of the load."""
 _CONNECT_SECONDS: Final = 120
 _LONG_POLL_SECONDS: Final = LONG_POLL_MS / 1000
 _load_connection = cache(load_connection)
+
+
+class Start:
+    """The signal that all agents have connected, so that handshakes are not part of the load."""
+
+    def __init__(self) -> None:
+        self.event = asyncio.Event()
+        self.period = 0.0
+
+    def begin(self, period: float) -> None:
+        """Start each agent's tasks every `period` seconds, or back to back if it is 0."""
+        self.period = period
+        self.event.set()
+
+
+START: Final = Start()
 
 
 class Agent:
@@ -63,6 +81,7 @@ class Agent:
         self._has_rules_4 = False
         self._follow: asyncio.Task[Any] | None = None
         self._follow_id = 0
+        self._due = 0.0
 
     async def work(self, tally: Tally) -> None:
         """Run tasks until cancelled."""
@@ -74,30 +93,32 @@ class Agent:
         tasks = (workload.draw_task(self._rng, f"{self._name}-{number}") for number in count())
         task = next(tasks)
         if self._keeps_queue_full:  # The queue fills before the load begins.
-            response = await self._allocate(task.request)
+            response = await self._allocate(task.request, tally)
             tally.connections += 1
         else:
             tally.connections += 1
-            await BEGIN.wait()
-            await asyncio.sleep(task.run_ms / 1000 / SPEED_UP)
-            response = await self._allocate(task.request)
+            await START.event.wait()
+            offset = self._rng.uniform(0, START.period) or task.run_ms / 1000 / SPEED_UP
+            self._due = time.perf_counter() + offset
+            await asyncio.sleep(offset)
+            response = await self._allocate(task.request, tally)
         while True:
             held, is_followed = await self._await_grant(response, task.request.agent_id, tally)
             if held is None:
                 tally.lost_tasks += 1
-                response = await self._allocate(task.request)
+                response = await self._allocate(task.request, tally)
                 continue
             tally.calls += 1
             renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
-            await BEGIN.wait()
+            await START.event.wait()
             await self._hold(held, task.run_ms / 1000 / SPEED_UP, is_followed=is_followed)
             task = next(tasks)
             if self._keeps_queue_full:
-                response = await self._allocate(task.request)
+                response = await self._allocate(task.request, tally)
             renewals.cancel()
             await self._release(held, tally)
             if not self._keeps_queue_full:
-                response = await self._allocate(task.request)
+                response = await self._allocate(task.request, tally)
 
     async def _call(
         self,
@@ -142,12 +163,19 @@ class Agent:
             self._unanswered.remove(sequence)
 
     async def _allocate(
-        self, request: allocator_pb2.AllocateRequest
+        self, request: allocator_pb2.AllocateRequest, tally: Tally
     ) -> allocator_pb2.AllocateResponse:
         request.count = 1
         request.lease_ttl_ms = LEASE_SECONDS * 1000
         request.renews_wait = True
+        started = time.perf_counter()
+        if START.period:
+            await asyncio.sleep(self._due - started)
+            started = self._due
+            self._due += START.period
         response: allocator_pb2.AllocateResponse = await self._write("Allocate", request)
+        priority = types_pb2.Priority.Name(request.priority).removeprefix("PRIORITY_").lower()
+        tally.call_seconds.setdefault(priority, []).append(round(time.perf_counter() - started, 4))
         assert not response.HasField("rejected"), response.rejected.message
         return response
 
@@ -211,10 +239,14 @@ class Agent:
         await asyncio.sleep(seconds - FOLLOW_AFTER_S)
 
 
-async def run(mode: str, config_path: str, name: str, tally: Tally) -> None:
-    """Run one agent until it is cancelled. `tally.calls` counts its grants."""
+async def run(mode: str, target: str, name: str, tally: Tally) -> None:
+    """Run one agent until it is cancelled. `tally.calls` counts its grants.
+
+    `target` is the JSON of the configuration's path and the leader's address.
+    """
+    config_path, leader = json.loads(target)
     config = _load_connection(config_path)
-    channels = SecureChannels(config.endpoints()[0], config.tls_files("client"), CONNECTION_OPTIONS)
+    channels = SecureChannels(leader, config.tls_files("client"), CONNECTION_OPTIONS)
     try:
         stream = await _open_stream(channels)
         await Agent(stream, name, keeps_queue_full=mode == "queued").work(tally)

@@ -1,11 +1,18 @@
-"""The cost of a grant on a full fleet with a deep queue, beside release 0.3.0.
+"""The cost of a grant to separate agents on a busy fleet, beside release 0.4.0.
 
-`workload` defines the fleet and its tasks. `--peers` adds the release, and `--quick` runs a tenth of
-the nodes and requests. `--case` selects from:
+`workload` defines the fleet and its tasks. `--quick` only shows that the cases work: it runs a tenth
+of the nodes and agents, which saturates nothing, so it omits the release and the ratios.
+`--case` selects from:
 
-    state_machine   the state machine alone
-    replica         separate agents saturate a replica, and the queue stays deep
-    overload        the fleet has free capacity, and the agents that saturate a replica are tripled
+    free            2,000 agents saturate a replica, and the fleet has free capacity
+    deep            they compete for 120 nodes of a full fleet, and the queue stays deep
+    budgets         like `free`, and every tenant has a cost budget
+    paced           like `free`, but they offer only the release's peak rate
+    overload        like `free`, and then with three times the agents
+    replicated      like `free`, on three replicas
+    callers         one caller's latency, and the rate of columnar batches
+    holders         the CPU time for 1,000 idle holders
+    state_machine   the state machine alone, at three queue depths
 """
 
 from __future__ import annotations
@@ -15,57 +22,87 @@ import json
 import os
 import subprocess
 import sys
-from itertools import product
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from tools.bench.busy import replica, workload
+from tools.bench.agents import agents
+from tools.bench.agents.steady import Results
+from tools.bench.busy import replica, side_effects, workload
+from tools.bench.busy.replica import Load
 from tools.bench.busy.state_machine import Costs
 from tools.bench.figures import Figures
 from tools.bench.registry import Bench, Context
+from tools.bench.support import trees
 from tools.bench.support.children import ROOT, ChildFailed
 from tools.support import releases
 
 NAME: Final = "busy"
-BASELINE: Final = "0.3.0"
+BASELINE: Final = "0.4.0"
 DEPTHS: Final = (0, 1_000, 10_000)
-RELEASES_PER_DEPTH: Final = 4_000
-SECONDS_PER_DEPTH: Final = 40
+RELEASES_PER_DEPTH: Final = 2_000
+SECONDS_PER_DEPTH: Final = 20
 """CPU time after which a slow run stops early."""
-CASES: Final = ("state_machine", "replica", "overload")
-REPLICA_AGENTS: Final = 2_000
-REPLICA_OPEN_NODES: Final = 120
-"""Enough for about 800 tasks."""
-PEAK_AGENTS: Final = 1_000
-REPLICA_SECONDS: Final = 24
+AGENTS: Final = 2_000
+LOAD_SECONDS: Final = 15
+QUICK_RATE: Final = 17
+"""The tasks per second of `paced` when there is no baseline."""
+FREE: Final = Load(workload.NODES, workload.NODES, (AGENTS,))
+LOADS: Final = {
+    "free": FREE,
+    "deep": replace(FREE, open_nodes=120),  # Enough for about 800 tasks.
+    "budgets": replace(FREE, budgeted_tenants=workload.TENANTS),
+    "paced": FREE,
+    "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS)),
+    "replicated": replace(FREE, replicas=3),
+}
+CASES: Final = (*LOADS, "callers", "holders", "state_machine")
+_WITHOUT_BASELINE: Final = ("paced", "overload")
+_BASELINE_PREFIX: Final = "baseline_"
 
 
 def measure(context: Context) -> None:
-    trees = {"": ROOT}
-    if context.peers:
-        trees["baseline_"] = _baseline_tree(context)
+    baseline = None
+    if not context.quick and releases.has_commit(releases.RELEASES[BASELINE]):
+        baseline = trees.release_tree(BASELINE, context.directory.parent)
+    elif not context.quick:
+        context.log(f"release {BASELINE} is skipped: this checkout lacks its commit")
     cases = [case for case in CASES if case in context.cases or not context.cases]
-    for run, case, (prefix, tree) in product(range(context.runs), cases, trees.items()):
-        if case == "overload" and prefix:
-            continue  # Its targets do not refer to the baseline.
-        context.log(f"{case}: {BASELINE if prefix else 'the working tree'}")
-        if case == "state_machine":
-            _measure_state_machine(context, tree, prefix)
-        else:
-            _measure_replica(context, tree, prefix, case, run)
+    try:
+        for run in range(context.runs):
+            for case in cases:
+                if baseline and case == "paced" and "free" not in cases:
+                    _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
+                if baseline and case not in _WITHOUT_BASELINE:
+                    _measure_case(context, baseline, _BASELINE_PREFIX, case, run)
+                _measure_case(context, ROOT, "", case, run)
+    finally:
+        if not context.quick:
+            _compare_with_targets(context.figures)
 
 
-def _baseline_tree(context: Context) -> Path:
-    """Return the source of the baseline. It is kept between runs, with its compiled kernel."""
-    tree = context.directory.parent / f"release-{BASELINE}"
-    if not tree.exists():
-        releases.extract(BASELINE, tree)
-        (tree / "numba.py").unlink()  # This stub would disable the fast path.
-    return tree
+def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int) -> None:
+    """Run one case on the `raftalloc` package in `tree`, and record its figures under `prefix`."""
+    context.log(f"{case}: {BASELINE if prefix else 'the working tree'}")
+    directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
+    if case == "state_machine":
+        stages = _measure_state_machine(context, tree)
+    elif case == "callers":
+        stages = {case: asyncio.run(side_effects.measure_callers(directory, tree, context.seconds))}
+    elif case == "holders":
+        holders = side_effects.HOLDERS // (10 if context.quick else 1)
+        seconds = agents.QUICK_SECONDS if context.quick else agents.SECONDS
+        stages = {
+            case: asyncio.run(side_effects.measure_holders(directory, tree, holders, seconds))
+        }
+    else:
+        stages = _measure_replica(context, directory, tree, case)
+    for stage, results in stages.items():
+        for name, (value, unit) in results.items():
+            context.figures.add(NAME, f"{prefix}{stage}_{name}", value, unit)
 
 
-def _measure_state_machine(context: Context, tree: Path, prefix: str) -> None:
-    """Run `state_machine` on the `raftalloc` package in `tree`."""
+def _measure_state_machine(context: Context, tree: Path) -> dict[str, Results]:
     divisor = 10 if context.quick else 1
     full_sizes = workload.NODES, RELEASES_PER_DEPTH, SECONDS_PER_DEPTH, *DEPTHS
     sizes = [str(size // divisor) for size in full_sizes]
@@ -79,67 +116,63 @@ def _measure_state_machine(context: Context, tree: Path, prefix: str) -> None:
     )
     if child.returncode:
         raise ChildFailed(child.stderr[-2_000:])
+    stages = {}
     for depth, line in zip(DEPTHS, child.stdout.splitlines(), strict=True):
         costs = Costs(**json.loads(line))
         seconds = costs.request_seconds + costs.release_seconds
-        for name, value, unit in (
-            ("grants", costs.grants / seconds, "per CPU second"),
-            ("request", 1_000 * costs.request_seconds / costs.requests, "ms"),
-            ("release", 1_000 * costs.release_seconds / costs.releases, "ms"),
-            ("costliest_release", 1_000 * costs.costliest_release_seconds, "ms"),
-            ("utilization", 100 * costs.utilization, "%"),
-        ):
-            context.figures.add(NAME, f"{prefix}waiting_{depth}_{name}", value, unit)
+        stages[f"waiting_{depth}"] = {
+            "grants": (costs.grants / seconds, "per CPU second"),
+            "request": (1_000 * costs.request_seconds / costs.requests, "ms"),
+            "release": (1_000 * costs.release_seconds / costs.releases, "ms"),
+            "costliest_release": (1_000 * costs.costliest_release_seconds, "ms"),
+            "utilization": (100 * costs.utilization, "%"),
+        }
+    return stages
 
 
-def _measure_replica(context: Context, tree: Path, prefix: str, case: str, run: int) -> None:
-    divisor = 10 if context.quick else 1
-    nodes = workload.NODES // divisor
-    if case == "replica":
-        stages = {"replica": REPLICA_AGENTS // divisor}
-        open_nodes = REPLICA_OPEN_NODES // divisor
-    else:
-        stages = {"peak": PEAK_AGENTS // divisor, "overload": 3 * PEAK_AGENTS // divisor}
-        open_nodes = nodes
-    seconds = REPLICA_SECONDS / (4 if context.quick else 1)
-    load = replica.Load(nodes, open_nodes, list(stages.values()))
-    directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
+def _measure_replica(
+    context: Context, directory: Path, tree: Path, case: str
+) -> dict[str, Results]:
+    load = LOADS[case].divided_by(10 if context.quick else 1)
+    if case == "paced":
+        peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}free_grants")
+        load = replace(load, rate=peak or QUICK_RATE)
+    seconds = LOAD_SECONDS / (5 if context.quick else 1)
     measured = asyncio.run(replica.measure(directory, tree, load, seconds))
-    for stage, results in zip(stages, measured, strict=True):
-        for name, (value, unit) in results.items():
-            context.figures.add(NAME, f"{prefix}{stage}_{name}", value, unit)
+    return dict(zip(("peak", case) if case == "overload" else (case,), measured, strict=True))
 
 
-def relate(figures: Figures) -> None:
-    """Compare with an empty queue, the baseline and the peak."""
-    for name, over, under in (
-        (
-            "CPU per grant, 1,000 waiting / none (target: at most 4)",
-            "waiting_0_grants",
-            "waiting_1000_grants",
-        ),
-        (
-            "CPU per grant, 10,000 waiting / none (target: at most 5)",
-            "waiting_0_grants",
-            "waiting_10000_grants",
-        ),
-        (
-            f"costliest release, 10,000 waiting / {BASELINE} (target: at most 0.1)",
-            "waiting_10000_costliest_release",
-            "baseline_waiting_10000_costliest_release",
-        ),
-        (
-            f"grants per CPU second of the leader / {BASELINE} (target: at least 2)",
-            "replica_grants_per_cpu",
-            "baseline_replica_grants_per_cpu",
-        ),
-        (
-            "grants with three times the agents / peak (target: about 1)",
-            "overload_grants",
-            "peak_grants",
-        ),
+def _compare_with_targets(figures: Figures) -> None:
+    for name, figure, target in (
+        ("grants per CPU second, free capacity", "free_grants_per_cpu", "at least 3"),
+        ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 2"),
+        ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 3"),
+        ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
+        ("one caller's latency", "callers_single_p50", "at most 1.1"),
+        ("rate of batches of 100", "callers_batch_100", "at least 0.9"),
+        ("rate of batches of 1,000", "callers_batch_1000", "at least 0.9"),
+        ("CPU for idle holders", "holders_cpu", "at most 1.1"),
+        ("CPU of rollups per task", "free_rollup_cpu", ""),
+        *((f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "") for n in DEPTHS),
     ):
-        figures.relate(name, (NAME, over), [(NAME, under, 1.0)])
+        label = f"{name} / {BASELINE}" + (f" (target: {target})" if target else "")
+        figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
+    for label, over, under in (
+        (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
+        ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
+        ("rate at the peak / rate of rollups on a core (target: under 1)", "free_grants", "free_rollup_rate"),
+        ("CPU per grant, 1,000 waiting / none (target: at most 4)", "waiting_0_grants", "waiting_1000_grants"),
+        ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
+    ):  # fmt: skip
+        figures.relate(label, (NAME, over), [(NAME, under, 1.0)])
+    if (p99_ms := figures.median(NAME, "paced_p99")) is not None:
+        figures.ratios["p99 at the paced rate / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)
 
 
-BENCH: Final = Bench(NAME, "a full fleet whose grants come from a deep queue", measure, relate)
+def relate(_figures: Figures) -> None:
+    """Add nothing: `measure` adds the ratios, because a quick run has none."""
+
+
+BENCH: Final = Bench(
+    NAME, "separate agents on a busy fleet, beside the last release", measure, relate
+)

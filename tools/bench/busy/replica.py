@@ -1,86 +1,121 @@
-"""The busy workload on one replica, from separate agents. The replica gets the first core.
+"""The busy workload on real replicas, from separate agents.
 
-The agents ask for more than the replica can serve. Meanwhile a manager holds a short lease, and another
-makes CRITICAL requests.
+A single replica gets the first core, and the agents the others. Three replicas share all cores with them.
+Meanwhile a manager holds a short lease, and makes CRITICAL requests.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
+import json
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from random import Random  # noqa: TID251 - seeded
 from typing import Final
-from unittest import mock
+
+import psutil
 
 from raftalloc import ResourceManager
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.client.client import Client
 from tools.bench.agents.generator import Generators, on_cores
-from tools.bench.agents.steady import AGENT_CORES, SERVER_CORES, Results
+from tools.bench.agents.steady import AGENT_CORES, CORES, SERVER_CORES, Results
 from tools.bench.busy import workload
 from tools.bench.figures import quantiles_ms
 from tools.bench.profiling.machine import cpu_seconds
+from tools.bench.support import trees
 from tools.bench.support.harness import BenchCluster
 
 CONNECTIONS_PER_SECOND: Final = 300
 SHORT_LEASE_SECONDS: Final = 5
 PROBE_INTERVAL_SECONDS: Final = 0.1
 _BATCH: Final = 200
+_ROLLUP_WORKER: Final = "raftalloc.server.worker.rollups"
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
     """A fleet, and the numbers of agents to measure in turn.
 
-    Long tasks fill all but `open_nodes` of the nodes, and the agents compete for those.
+    Long tasks fill all but `open_nodes` of the nodes, and the agents compete for those. They start
+    `rate` tasks a second in all, or at 0, each starts a task as soon as its last one has ended.
     """
 
     nodes: int
     open_nodes: int
     agents: Sequence[int]
+    budgeted_tenants: int = 1
+    replicas: int = 1
+    rate: float = 0
 
     @property
     def mode(self) -> str:
         return "queued" if self.open_nodes < self.nodes else "busy"
 
+    def divided_by(self, divisor: int) -> Load:
+        """Return the load with fewer nodes and agents."""
+        return replace(
+            self,
+            nodes=self.nodes // divisor,
+            open_nodes=self.open_nodes // divisor,
+            agents=[agents // divisor for agents in self.agents],
+        )
+
 
 async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> list[Results]:
     """Run the `raftalloc` package in `tree`, and return the results for each number of agents."""
-    async with (
-        _start_replica(directory, tree) as cluster,
-        Client(cluster.endpoints, tls=cluster.tls, timeout=120) as client,
-        ResourceManager(config_path=cluster.config.path, timeout=120) as manager,
-        Generators(directory, str(cluster.config.path)) as generators,
-    ):
-        await _set_up_fleet(client, load)
-        with on_cores(AGENT_CORES):
-            for agents in load.agents:
-                await _connect(generators, load.mode, agents)
-        results = []
-        for agents, child in zip(load.agents, generators.children, strict=True):
-            await generators.collect()
-            await child.call("begin")
-            await _warm_up(generators, agents)
-            results.append(await _observe(cluster, manager, generators, seconds))
-        return results
+    async with _start_replicas(directory, tree, load.replicas) as running:
+        cluster = running.replicas
+        leader = cluster.endpoint(running.leader)
+        target = json.dumps([str(cluster.config.path), leader])
+        async with (
+            Client([leader], tls=cluster.tls, timeout=120, attempt_timeout=120) as client,
+            ResourceManager(config_path=cluster.config.path, timeout=120) as manager,
+        ):
+            await _set_up_fleet(client, load)
+            results = []
+            async with Generators(directory, target) as generators:
+                with on_cores(AGENT_CORES if load.replicas == 1 else CORES):
+                    for agents in load.agents:
+                        await _connect(generators, load.mode, agents)
+                rollups_before = await _catch_up_rollups(running, client)
+                calls_before = generators.calls
+                for agents, child in zip(load.agents, generators.children, strict=True):
+                    await child.call("begin", period=agents / load.rate if load.rate else 0)
+                    await _warm_up(generators, agents // (4 if load.rate else 1))
+                    results.append(await _observe(running, manager, generators, seconds))
+            rollup_seconds = await _catch_up_rollups(running, client) - rollups_before
+    tasks = generators.calls - calls_before
+    results[-1]["rollup_cpu"] = (1000 * rollup_seconds / tasks, "ms a task")
+    if rollup_seconds:
+        results[-1]["rollup_rate"] = (tasks / rollup_seconds, "tasks per CPU second")
+    return results
 
 
 @asynccontextmanager
-async def _start_replica(directory: Path, tree: Path) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster.create(directory, replicas=1, any_ports=True) as cluster:
-        variables = {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1"}
-        with on_cores(SERVER_CORES), mock.patch.dict(os.environ, variables):
+async def _start_replicas(directory: Path, tree: Path, count: int) -> AsyncIterator[BenchCluster]:
+    async with trees.cluster_type(tree).create(
+        directory, replicas=count, any_ports=True
+    ) as cluster:
+        with on_cores(SERVER_CORES if count == 1 else CORES):
             cluster.start()
+        await cluster.wait_responsive()
         running = BenchCluster(cluster, await cluster.wait_leader())
         await running.wait_compiled()
         await running.start_rollups()
-        yield cluster
+        yield running
+
+
+async def _catch_up_rollups(running: BenchCluster, client: Client) -> float:
+    """Wait for the leader's rollups, which are paced under load, and return their worker's CPU time."""
+    await client.events.history(events_pb2.HistoryRequest())
+    children = psutil.Process(running.replicas.pid(running.leader)).children()
+    (worker,) = (child for child in children if _ROLLUP_WORKER in child.cmdline())
+    return cpu_seconds(worker.pid)
 
 
 async def _set_up_fleet(client: Client, load: Load) -> None:
@@ -88,7 +123,8 @@ async def _set_up_fleet(client: Client, load: Load) -> None:
     await client.analytics.set_prices(workload.PRICES)
     nodes: list[fleet_pb2.RegisterNodeRequest] = []
     others = []
-    for step in workload.setup_steps(load.nodes, time.time_ns() // 1_000_000):
+    now_ms = time.time_ns() // 1_000_000
+    for step in workload.setup_steps(load.nodes, now_ms, load.budgeted_tenants):
         if step.HasField("register_node"):
             nodes.append(step.register_node)
         else:
@@ -119,47 +155,65 @@ async def _connect(generators: Generators, mode: str, agents: int) -> None:
         await asyncio.sleep(0.5)
 
 
-async def _warm_up(generators: Generators, agents: int) -> None:
-    """Wait until half as many tasks as there are agents have started."""
-    grants = 0
-    while grants < agents / 2:
+async def _warm_up(generators: Generators, tasks: int) -> None:
+    """Wait until this many further tasks have started."""
+    target = generators.calls + tasks
+    while generators.calls < target:
         await asyncio.sleep(0.5)
-        grants += (await generators.collect()).calls
+        await generators.collect()
 
 
 async def _observe(
-    cluster: LocalCluster, manager: ResourceManager, generators: Generators, seconds: float
+    running: BenchCluster, manager: ResourceManager, generators: Generators, seconds: float
 ) -> Results:
-    pid = cluster.pid("n1")
+    cluster = running.replicas
+    followers = [name for name in cluster.replica_ids if name != running.leader]
 
-    def read_clocks() -> list[float]:
-        generator_seconds = sum(cpu_seconds(child.pid) for child in generators.children)
-        return [time.perf_counter(), cpu_seconds(pid, children=False), generator_seconds]
+    async def read_counters() -> dict[str, float]:
+        status = await cluster.status(running.leader, seconds=60)
+        return {
+            "entries": status.applied_index,
+            "elapsed": time.perf_counter(),
+            "leader": cpu_seconds(cluster.pid(running.leader), children=False),
+            "followers": sum(cpu_seconds(cluster.pid(name), children=False) for name in followers),
+            "generators": sum(cpu_seconds(child.pid) for child in generators.children),
+        }
 
     async with manager.acquire(
         memory="1MiB", agent_id="t1_lease", priority="CRITICAL", lease_ttl=SHORT_LEASE_SECONDS
     ) as short_lease:
+        before = await read_counters()
         await generators.collect()
-        before = read_clocks()
         critical_seconds = await _probe(manager, seconds)
+        spent = {name: value - before[name] for name, value in (await read_counters()).items()}
         tally = await generators.collect()
-        after = read_clocks()
         lost_leases = tally.lost_tasks + (short_lease.lost is not None)
 
-    elapsed, leader_seconds, generator_seconds = (b - a for a, b in zip(before, after, strict=True))
-    grants = tally.calls
+    grants, elapsed = tally.calls, spent["elapsed"]
     assert grants, "no request was granted"
-    critical_ms = quantiles_ms(critical_seconds)[0]
-    return {
+    results = {
         "grants": (grants / elapsed, "1/s"),
-        "grants_per_cpu": (grants / leader_seconds, "per CPU second"),
-        "cpu": (100 * leader_seconds / elapsed, "% of a core"),
-        "generator_cpu": (100 * generator_seconds / elapsed, "% of a core"),
+        "grants_per_cpu": (grants / spent["leader"], "per CPU second"),
+        "cpu": (100 * spent["leader"] / elapsed, "% of a core"),
+        "generator_cpu": (100 * spent["generators"] / elapsed, "% of a core"),
+        "grants_per_entry": (grants / spent["entries"], "grants"),
         "from_queue": (100 * tally.queued_grants / grants, "%"),
-        "critical_p50": (critical_ms, "ms"),
-        "critical_cpu_p50": (critical_ms * leader_seconds / elapsed, "ms of the leader's CPU"),
         "lost_leases": (lost_leases, "leases"),
     }
+    if followers:
+        results["follower_cpu"] = (1000 * spent["followers"] / len(followers) / grants, "ms a task")
+    return results | _summarize_latencies({**tally.call_seconds, "critical": critical_seconds})
+
+
+def _summarize_latencies(by_priority: dict[str, list[float]]) -> Results:
+    """Return the quantiles of all `Allocate` calls, and of those of each priority."""
+    samples = {"": list(chain.from_iterable(by_priority.values()))}
+    samples |= {f"{priority}_": by_priority[priority] for priority in sorted(by_priority)}
+    results = {}
+    for prefix, seconds in samples.items():
+        p50, p99 = quantiles_ms(seconds)
+        results |= {f"{prefix}p50": (p50, "ms"), f"{prefix}p99": (p99, "ms")}
+    return results
 
 
 async def _probe(manager: ResourceManager, seconds: float) -> list[float]:

@@ -1,6 +1,6 @@
 """A full fleet with a deep, mixed queue, as API requests.
 
-Twenty tenants submit tasks of mixed sizes and priorities. Resources have prices, one tenant has a cost
+Twenty tenants submit tasks of mixed sizes and priorities. Resources have prices, some tenants have a cost
 budget, and five reservations are coming up. Tasks declare minutes and release after seconds, so
 backfill plans for ends that never happen.
 
@@ -46,7 +46,7 @@ class Task:
     run_ms: int
 
 
-def setup_steps(nodes: int, now_ms: int) -> Iterator[WhatIfStep]:
+def setup_steps(nodes: int, now_ms: int, budgeted_tenants: int = 1) -> Iterator[WhatIfStep]:
     """Yield the nodes, quotas and reservations. Set `PRICES` first. Each step wraps an API request."""
     capacity = {"cpu": NODE_CORES * _CORE, "memory": 128 * _GIB}
     for number in range(nodes):
@@ -54,8 +54,9 @@ def setup_steps(nodes: int, now_ms: int) -> Iterator[WhatIfStep]:
         node = {"node_id": f"n{number}", "capacity": capacity, "devices": devices, "static": True}
         yield WhatIfStep(register_node=node)
 
-    quotas = [{"name": "t0", "allowance": {"budgets": [_MONTHLY_BUDGET]}}]
-    quotas += [{"name": f"t{number}"} for number in range(1, TENANTS)]
+    budget = {"allowance": {"budgets": [_MONTHLY_BUDGET]}}
+    quotas = [{"name": f"t{number}", **budget} for number in range(budgeted_tenants)]
+    quotas += [{"name": f"t{number}"} for number in range(budgeted_tenants, TENANTS)]
     yield WhatIfStep(apply_quotas={"nodes": quotas})
 
     for number in range(1, _RESERVATIONS + 1):
