@@ -11,6 +11,7 @@ from raftalloc.core.model.events import SpendingAdjusted
 from raftalloc.core.model.pricing import PriceTable
 from raftalloc.core.model.quota_spec import SECOND_MS
 from raftalloc.core.quota import spending
+from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
 
@@ -62,11 +63,10 @@ def apply_adjustment(state: State, event: SpendingAdjusted) -> None:
     invalidation.wake_all(state)
 
 
-def tally_allocation(state: State, row: int, sign: int) -> None:
+def tally(state: State, spender: spending.Spender, parts: Sequence[Part], sign: int) -> None:
     """Add (+1) or remove (-1) an allocation's load on its cost and workflow budgets."""
-    chain = state.quotas.chain(state.allocations.get(row, "quota"))
-    for quota, workflow, accounts in spending.allocation_accounts(state, chain, row):
-        own = spending.tallied_loads(state, row, workflow, accounts)
+    for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        own = spending.tallied_loads(state, parts, workflow, accounts)
         if any(own):
             loads = [each.load + sign * load for each, load in zip(accounts, own, strict=True)]
             _set_loads(state, quota, workflow, accounts, loads)

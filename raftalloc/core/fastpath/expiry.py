@@ -49,8 +49,6 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         is_slow |= quota_guard.is_prepaid(state, rows)
     if state.kinds.models:
         is_slow |= has_gpus(state, rows)
-    if state.budgets.by_row:
-        is_slow |= quota_guard.is_tallied(state, rows)
     if state.templates.watched:
         is_slow |= tenant_guard.is_watched(state, rows)
     rows = rows[: np.flatnonzero(is_slow).min(initial=len(rows))]

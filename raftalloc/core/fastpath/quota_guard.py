@@ -10,6 +10,10 @@ kernel runs, using `quota.checks`, and `reconcile` follows it. A run has a singl
 remaining budgets are constant within it. Requests that depend on `quota.commitments`, which are
 not constant, take the slow path.
 
+An allocation's cost depends on its node, so `reconcile` tallies cost and workflow budgets after the
+kernel, in command order. A tally changes a balance only once per timestamp, by `Account.rounding_at`, and
+`admit` allows for that.
+
 `count_before_event` ends a run at a command for which a quota may record an event.
 """
 
@@ -19,8 +23,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from itertools import pairwise
-from typing import Final
+from itertools import pairwise, repeat
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -28,12 +32,14 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.evolve import quotas
+from raftalloc.core.evolve.spending import tally
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
 from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
-from raftalloc.core.quota import checks, commitments
+from raftalloc.core.quota import checks, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.quota.spending import has_tallies
+from raftalloc.core.quota.spending import Spender
+from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
@@ -133,15 +139,6 @@ def is_prepaid(state: State, rows: Column) -> Mask:
     return np.array([token in state.delegations.by_token for token in tokens], np.bool_)[indices]
 
 
-def is_tallied(state: State, rows: Column) -> Mask:
-    """Select the allocation rows under a cost or workflow budget, which only the slow path charges."""
-    leaves, indices = np.unique(state.allocations.table.columns["quota"][rows], return_inverse=True)
-    chains = map(state.quotas.chain, work.counted(leaves.tolist(), 5))
-    return np.array([any(has_tallies(state, row) for row in each) for each in chains], np.bool_)[
-        indices
-    ]
-
-
 def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:
     """Return whether the grant fits the count and resource limits from its quota to the root."""
     for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
@@ -190,16 +187,19 @@ def charge_quotas(quota: int, kind: int, amount: int, limits: QuotaArrays) -> No
         quota = limits.parents[quota]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class UsageDelta:
-    """One command's change to an agent's usage, by kind column; negative for a release."""
+class UsageDelta(NamedTuple):
+    """One command's change to an agent's usage, by kind column; negative for a release.
+
+    Only a release has `parts`, since the kernel has yet to choose a grant's suppliers.
+    """
 
     agent_id: str
-    quota: int
+    spender: Spender
     amounts: dict[int, int]
     allocations: int
     granted_ms: int = 0
     ends_ms: int = 0
+    parts: Sequence[Part] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -221,44 +221,72 @@ def admit(state: State, run: Run) -> list[UsageDelta]:
 
     The caller must pass the returned deltas to `reconcile`.
     """
-    rows = state.allocations.find_rows(run.inputs.allocation_ids)
-    if state.budgets.by_row:
-        rows = np.where(is_tallied(state, rows), -1, rows)
     candidates = _build_candidates(state, run)
-    releases = release_deltas(state, rows)
+    releases = release_deltas(state, state.allocations.find_rows(run.inputs.allocation_ids))
+    can_defer = cache(partial(_can_defer_tally, state))
     admitted: list[UsageDelta] = []
-    for is_release in run.is_release.tolist():
+    for is_release in work.counted(run.is_release.tolist(), 20):
         delta = next(releases, None) if is_release else _check_agent_limits(state, next(candidates))
-        if delta is None:
+        grants = 0 if is_release else len(run.inputs.quotas)
+        if delta is None or (state.budgets.by_row and not can_defer(delta.spender, grants)):
             break
         apply_delta(state, delta)
         admitted.append(delta)
     return admitted
 
 
-def reconcile(state: State, admitted: Sequence[UsageDelta], done: int) -> None:
-    """Roll back all but the first `done` deltas, and update budgets for those applied."""
+def _can_defer_tally(state: State, spender: Spender, grants: int) -> bool:
+    """Return whether a tally leaves no work for the `settle` before the next command.
+
+    `grants` is 0 for a release, and otherwise the number of grants in the run.
+    """
+    for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        # Displacing a workflow's accounts wakes the queue.
+        if (
+            grants
+            and workflow
+            and state.queue.requests
+            and state.budgets.may_displace(quota, grants)
+        ):
+            return False
+        for account in accounts:
+            if account.is_rounding_decisive(state.now_ms) or (grants and account.must_preempt):
+                return False
+    return True
+
+
+def reconcile(
+    state: State, admitted: Sequence[UsageDelta], done: int, granted_rows: Column = _EMPTY
+) -> None:
+    """Roll back all but the first `done` deltas, and update budgets for those applied.
+
+    `granted_rows` starts with the allocation rows of the applied grants.
+    """
     for delta in admitted[done:]:
         negated = {column: -amount for column, amount in delta.amounts.items()}
-        apply_delta(state, UsageDelta(delta.agent_id, delta.quota, negated, -delta.allocations))
-    if state.budgets.by_row:
-        for quota in dict.fromkeys(delta.quota for delta in admitted[:done]):
-            quotas.update_budget_rates(state, quota)
-        for delta in admitted[:done]:
-            if delta.ends_ms:
-                commitments.update(
-                    state, delta.quota, delta.amounts, delta.granted_ms, delta.ends_ms
-                )
+        apply_delta(state, delta._replace(amounts=negated, allocations=-delta.allocations))
+    if not state.budgets.by_row:
+        return
+    for quota in dict.fromkeys(delta.spender.quota for delta in admitted[:done]):
+        quotas.update_budget_rates(state, quota)
+    granted_parts = map(state.allocations.parts, granted_rows.tolist())
+    for delta in work.counted(admitted[:done], 20):
+        if delta.ends_ms:
+            quota = delta.spender.quota
+            commitments.update(state, quota, delta.amounts, delta.granted_ms, delta.ends_ms)
+        parts = next(granted_parts) if delta.allocations > 0 else delta.parts
+        tally(state, delta.spender, parts, delta.allocations)
 
 
 def apply_delta(state: State, delta: UsageDelta) -> None:
     """Update the agent's usage, if per-agent usage is tracked."""
     agent_usage = state.quotas.agent_usage
     if agent_usage.active:
+        quota = delta.spender.quota
         agent_usage.change(
             delta.agent_id,
-            state.quotas.names[delta.quota],
-            delta.quota,
+            state.quotas.names[quota],
+            quota,
             delta.amounts,
             allocations=delta.allocations,
         )
@@ -267,20 +295,19 @@ def apply_delta(state: State, delta: UsageDelta) -> None:
 def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
     """Yield the delta for releasing each allocation row, stopping at the first -1."""
     columns = state.allocations.table.columns
-    names = ("agent", "quota", "granted_ms", "ends_ms", "kind_count", "kinds")
-    values = [columns[name][rows].tolist() for name in names]
-    for row, agent, quota, granted_ms, ends_ms, count, kinds, amounts in zip(
-        rows.tolist(), *values, (-columns["amounts"][rows]).tolist(), strict=True
-    ):
+    values = [columns[name][rows].tolist() for name in ("agent", "granted_ms", "ends_ms")]
+    for row, agent, granted_ms, ends_ms in zip(rows.tolist(), *values, strict=True):
         if row < 0:
             return
+        parts = state.allocations.parts(row)
         yield UsageDelta(
             state.strings.text(agent),
-            quota,
-            dict(zip(kinds[:count], amounts, strict=False)),
+            spending.allocation_spender(state, row),
+            {column: -amount for column, amount, _ in parts},
             -1,
             granted_ms,
             ends_ms,
+            parts,
         )
 
 
@@ -292,12 +319,16 @@ def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
     strings = run.batch.strings
     selection = slice(run.row, run.row + len(run.is_release))
     principals = strings.remap_field(run.batch.origins, "principal", selection)
+
+    def names(field: str) -> Iterator[str]:
+        indices = allocate.column(field)[run.grant_slice].tolist()
+        return map(allocate.string_table.__getitem__, indices)
+
     return map(
         cache(partial(_build_candidate, state)),
         map(strings.table.__getitem__, principals[~run.is_release].tolist()),
-        map(
-            allocate.string_table.__getitem__, allocate.column("agent_id")[run.grant_slice].tolist()
-        ),
+        names("agent_id") if state.quotas.agent_usage.active else repeat(""),
+        names("workflow_id") if state.budgets.workflows else repeat(""),
         inputs.quotas.tolist(),
         (parts[start:end] for start, end in pairwise(inputs.starts.tolist())),
         inputs.duration_ms.tolist(),
@@ -308,6 +339,7 @@ def _build_candidate(
     state: State,
     principal: str,
     agent_id: str,
+    workflow_id: str,
     quota: int,
     parts: tuple[tuple[int, int], ...],
     duration_ms: int,
@@ -317,16 +349,16 @@ def _build_candidate(
     agent_usage = state.quotas.agent_usage
     until_ms = duration_ms and state.now_ms + duration_ms
     tenant = tenant_of(state, principal, quotas.names[quota])
-    charge = checks.Charge(quotas.names[quota], agent_id, parts, 1, until_ms, tenant=tenant)
+    charge = checks.Charge(
+        quotas.names[quota], agent_id, parts, 1, until_ms, workflow_id=workflow_id, tenant=tenant
+    )
     chain = list(quotas.chain(quota))
     limiting = [
         row for row in chain if row in agent_usage.limits or row in agent_usage.count_limits
     ]
     budgeted = [row for row in chain if row in state.budgets.by_row]
-    if any(has_tallies(state, row) for row in budgeted):
-        return None
     if not quotas.soft.keys().isdisjoint(limiting + budgeted) or (
-        budgeted and any(checks.check_budgets(state, charge, budgeted))
+        budgeted and any(checks.check_budgets(state, charge, budgeted, with_rounding=True))
     ):
         return None
     amounts = dict(parts)
@@ -336,7 +368,8 @@ def _build_candidate(
         for account in state.budgets.by_row[row]
     ):
         return None
-    return _Candidate(UsageDelta(agent_id, quota, amounts, 1), charge, limiting)
+    spender = Spender(quota, workflow_id, tenant) if state.budgets.workflows else Spender(quota)
+    return _Candidate(UsageDelta(agent_id, spender, amounts, 1), charge, limiting)
 
 
 def _check_agent_limits(state: State, candidate: _Candidate | None) -> UsageDelta | None:

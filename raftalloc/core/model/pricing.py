@@ -63,12 +63,16 @@ class ResourcePrices:
         self._folded = {(kind, name.casefold()): (kind, name) for kind, name in picos}
         self._ranges: dict[str, tuple[int, int]] = {}
         self._matches: dict[Key, tuple[Key, ...]] = {}
+        self._unit_costs: dict[Key, int] = {}
 
     def scaled_cost(self, kind: str, label: str, amount: int) -> int:
         """Return an amount's cost per millisecond, in 10^-12 x `SCALED_PER_PICO`."""
-        keys = self.matches(kind, label)
-        picos = sum(self._picos[key] for key in keys) // max(1, len(keys))
-        return amount * picos * (COMMON_SCALE // unit_scale(kind))
+        unit_cost = self._unit_costs.get((kind, label))
+        if unit_cost is None:
+            keys = self.matches(kind, label)
+            picos = sum(self._picos[key] for key in keys) // max(1, len(keys))
+            unit_cost = self._unit_costs[kind, label] = picos * (COMMON_SCALE // unit_scale(kind))
+        return amount * unit_cost
 
     def has_rate(self, kind: str, label: str) -> bool:
         return bool(self.matches(kind, label))
@@ -78,6 +82,7 @@ class ResourcePrices:
         if (kind, label) not in self._matches:
             if len(self._matches) >= _MATCHES_MAX:
                 self._matches.clear()
+                self._unit_costs.clear()
             node_class, models = split_price_class(label)
             found = [key := self._find(kind, node_class)]
             if models and kind == GPU and not (key and key[1]):

@@ -1,13 +1,13 @@
 """Work out how much allocations and API calls spend of each budget.
 
 A quota's budget on a resource kind takes its rate from the quota's usage. Cost budgets and workflow
-budgets are tallied instead: each allocation adds its own load, on the slow path.
+budgets are tallied instead: each allocation adds its own load.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from raftalloc.core.model.pricing import SCALED_PER_PICO, price_class
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_WORKFLOW, SECOND_MS
 from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.tenancy import allocation_tenant, in_tenant, tenant_of
 from raftalloc.core.state.root import State
@@ -35,6 +36,14 @@ _TOKEN_WEIGHTS: Final = dict.fromkeys((*TOKEN_DIMENSIONS, *COSTED), SECOND_MS)
 
 
 # Allocations
+
+
+class Spender(NamedTuple):
+    """The names that select an allocation's accounts. Only workflow budgets need the last two."""
+
+    quota: int
+    workflow_id: str = ""
+    tenant: str = ""
 
 
 def has_tallies(state: State, quota: int) -> bool:
@@ -71,20 +80,39 @@ def allocation_accounts(
     return tenant_accounts(state, chain, allocation_workflow(state, row), tenant)
 
 
+def allocation_spender(state: State, row: int) -> Spender:
+    quota = state.allocations.get(row, "quota")
+    if not state.budgets.workflows:
+        return Spender(quota)
+    return Spender(quota, allocation_workflow(state, row), allocation_tenant(state, row))
+
+
+def spender_accounts(state: State, spender: Spender) -> Iterator[tuple[int, str, list[Account]]]:
+    """Yield the accounts of a spender, like `tenant_accounts`."""
+    quota, workflow_id, tenant = spender
+    return tenant_accounts(state, state.quotas.chain(quota), workflow_id, tenant)
+
+
 def allocation_workflow(state: State, row: int) -> str:
     return state.strings.text(state.allocations.get(row, "workflow"))
 
 
 def allocation_load(state: State, row: int, account: Account) -> int:
     """Return an allocation's amount of a budget's kind, or its scaled cost per millisecond."""
-    parts = state.allocations.parts(row)
+    return _load(state, state.allocations.parts(row), account)
+
+
+def _load(state: State, parts: Sequence[Part], account: Account) -> int:
     if account.budget.kind != COST:
         return sum(amount for column, amount, _ in parts if column == account.column)
     cost_of = state.budgets.prices.resources.scaled_cost
-    return sum(
-        cost_of(state.kinds.names[column], supplier_price_class(state, supplier), amount)
-        for column, amount, supplier in parts
-    )
+    load = 0
+    previous, label = -1, ""
+    for column, amount, supplier in parts:
+        if supplier != previous:  # Most allocations have one supplier.
+            previous, label = supplier, supplier_price_class(state, supplier)
+        load += cost_of(state.kinds.names[column], label, amount)
+    return load
 
 
 def supplier_price_class(state: State, row: int) -> str:
@@ -130,14 +158,17 @@ def count_loads(state: State, quota: int) -> dict[str, list[int]]:
     for row in work.counted(state.charged_rows(subtree_allocations(state, quota)).tolist(), 15):
         for _, workflow, accounts in allocation_accounts(state, (quota,), row):
             sums = loads.setdefault(workflow, [0] * len(accounts))
-            for position, load in enumerate(tallied_loads(state, row, workflow, accounts)):
+            parts = state.allocations.parts(row)
+            for position, load in enumerate(tallied_loads(state, parts, workflow, accounts)):
                 sums[position] += load
     return loads
 
 
-def tallied_loads(state: State, row: int, workflow: str, accounts: Iterable[Account]) -> list[int]:
+def tallied_loads(
+    state: State, parts: Sequence[Part], workflow: str, accounts: Iterable[Account]
+) -> list[int]:
     return [
-        allocation_load(state, row, each) if workflow or each.budget.kind == COST else 0
+        _load(state, parts, each) if workflow or each.budget.kind == COST else 0
         for each in accounts
     ]
 

@@ -132,11 +132,22 @@ class Account:
         if self.ends_ms <= now_ms:  # An idle account has no renewal timer, so it catches up here.
             assert self.idle, "an expired period must be renewed before its rate changes"
             self.ends_ms = period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
-        self.spent += self.rate * (now_ms - self.as_of_ms)
-        if self.budget.kind == COST:  # Add the fraction that `rate_of` rounded away.
-            self.spent += self.load % SCALED_PER_PICO * (now_ms - self.as_of_ms) // SCALED_PER_PICO
+        self.spent += self.rate * (now_ms - self.as_of_ms) + self.rounding_at(now_ms)
         self.as_of_ms = now_ms
         self.rate = rate
+
+    def rounding_at(self, at_ms: int) -> int:
+        """Return the unit-ms that `rate_of` has rounded away since `as_of_ms`. `set_rate` adds them."""
+        if self.budget.kind != COST:
+            return 0
+        return self.load % SCALED_PER_PICO * (at_ms - self.as_of_ms) // SCALED_PER_PICO
+
+    def is_rounding_decisive(self, at_ms: int) -> bool:
+        """Return whether adding `rounding_at` would reach a threshold that is not yet reported."""
+        rounding = self.rounding_at(at_ms)
+        if not rounding or self.reached == EXHAUSTED:
+            return False
+        return self._threshold_amount(self._next_threshold()) <= self.spent_at(at_ms) + rounding
 
     def rate_of(self, load: int) -> int:
         """Convert a load to a rate. Loads of cost budgets have a finer scale, and are rounded down."""
@@ -226,17 +237,21 @@ class Account:
                 highest = threshold
         return highest
 
+    def _next_threshold(self) -> int:
+        """Return the lowest threshold that is not yet reported. Requires `reached < EXHAUSTED`."""
+        lowest = EXHAUSTED
+        for threshold in self.budget.warnings:
+            if self.reached < threshold < lowest:
+                lowest = threshold
+        return lowest
+
     def due_ms(self) -> int:
         """Return the time of the next threshold or period end, or 0 if idle."""
         if self.idle:
             return 0
         if self.reached < EXHAUSTED:
-            next_threshold = EXHAUSTED
-            for threshold in self.budget.warnings:
-                if self.reached < threshold < next_threshold:
-                    next_threshold = threshold
             until_threshold = (
-                self._threshold_amount(next_threshold) - self.spent - sum(self.past_steps)
+                self._threshold_amount(self._next_threshold()) - self.spent - sum(self.past_steps)
             )
             if until_threshold <= 0:  # Already reached but not yet reported, so it is due at once.
                 return min(self.as_of_ms, self.ends_ms)

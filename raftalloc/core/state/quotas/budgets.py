@@ -62,13 +62,12 @@ class Budgets:
 
     def _due_ms(self, _timer_type: int, subject: int | str) -> int:
         """Return the earliest due time among a timer's accounts, or 0 if all are idle."""
-        accounts = self.stored(*timer_owner(subject))
-        return min(filter(None, map(Account.due_ms, accounts)), default=0)
+        return _earliest_due_ms(self.stored(*timer_owner(subject)))
 
     def _update_deadline(self, row: int, workflow: str = "") -> None:
         timer_type = _WORKFLOW_TIMER if workflow else _QUOTA_TIMER
         subject = f"{row} {workflow}" if workflow else row  # `timer_owner` reverses this.
-        self.deadlines.push(self._due_ms(timer_type, subject), timer_type, subject)
+        self.deadlines.push(_earliest_due_ms(self.stored(row, workflow)), timer_type, subject)
         self.deadlines.compact()
 
     def stored(self, row: int, workflow: str = "") -> list[Account]:
@@ -115,6 +114,10 @@ class Budgets:
             _restart_lifetimes(accounts, now_ms)
         self._on_changed(row, workflow)
         return has_displaced
+
+    def may_displace(self, row: int, new_workflows: int) -> bool:
+        """Return whether storing this many new workflows under a quota could displace another."""
+        return len(self.workflows[row]) + new_workflows > WORKFLOWS_MAX
 
     def _on_changed(self, row: int, workflow: str) -> None:
         """Reschedule the accounts' timer, and forget a workflow whose accounts are all idle."""
@@ -174,17 +177,16 @@ class Budgets:
     def update_rates(self, row: int, used: Callable[[int, int], int], now_ms: int) -> None:
         """Set a quota's spending rates from `used(row, column)`."""
         accounts = self.by_row.get(row)
-        if accounts is None:
-            return
-        for account in accounts:
-            if account.column < 0:  # Cost and tokens are not resource kinds.
-                continue
+        # Cost and tokens are not resource kinds.
+        metered = [account for account in accounts or () if account.column >= 0]
+        for account in metered:
             rate = used(row, account.column)
             # Usage has grown under an exhausted budget, so there may be more to preempt.
             if account.must_preempt and rate > account.rate:
                 self.dirty_rows[row] = None
             account.set_rate(rate, now_ms)
-        self._update_deadline(row)
+        if metered:
+            self._update_deadline(row)
 
     def waive(
         self, row: int, workflow: str, waivers: Sequence[Sequence[Waiver]], now_ms: int
@@ -267,6 +269,12 @@ def timer_owner(subject: int | str) -> tuple[int, str]:
         return subject, ""
     row, _, workflow = subject.partition(" ")
     return int(row), workflow
+
+
+def _earliest_due_ms(accounts: Sequence[Account]) -> int:
+    if len(accounts) == 1:
+        return accounts[0].due_ms()
+    return min(filter(None, map(Account.due_ms, accounts)), default=0)
 
 
 def _carry_over(
