@@ -57,6 +57,7 @@ from raftalloc.service.leader.backlog import (
     rank_commands,
     should_shed,
 )
+from raftalloc.service.leader.entry_order import group_into_runs
 from raftalloc.service.leader.lease_grace import due_extension_ms
 from raftalloc.telemetry.logs import get_logger
 
@@ -574,8 +575,9 @@ class Proposer:
     ) -> tuple[list[_Proposal], bytes]:
         """Encode proposals after `prefix`, returning the last ones to the queue if the entry is too large."""
         while True:
-            # Priority selects an entry's commands, but they are decided in arrival order.
+            # Priority selects an entry's commands, but their order follows arrival.
             proposals = _sort_by_sequence(sorted(chosen, key=lambda proposal: proposal.arrival))
+            proposals = group_into_runs(proposals)
             parts = [proposal.commands for proposal in proposals]
             data = self._encode(concat_commands([prefix, *parts] if prefix else parts), at_ms)
             if len(data) <= self._batch_bytes or len(chosen) <= 1:

@@ -33,6 +33,7 @@ from tools.bench.support.harness import BenchCluster
 CONNECTIONS_PER_SECOND: Final = 300
 SHORT_LEASE_SECONDS: Final = 5
 PROBE_INTERVAL_SECONDS: Final = 0.1
+_PRIORITIES: Final = ("critical", "high", "medium", "low")
 _BATCH: Final = 200
 _ROLLUP_WORKER: Final = "raftalloc.server.worker.rollups"
 
@@ -86,7 +87,7 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
                 calls_before = generators.calls
                 for agents, child in zip(load.agents, generators.children, strict=True):
                     await child.call("begin", period=agents / load.rate if load.rate else 0)
-                    await _warm_up(generators, agents // (4 if load.rate else 1))
+                    await _warm_up(generators, agents // (4 if load.rate else 2))
                     results.append(await _observe(running, manager, generators, seconds))
             rollup_seconds = await _catch_up_rollups(running, client) - rollups_before
     tasks = generators.calls - calls_before
@@ -206,13 +207,18 @@ async def _observe(
 
 
 def _summarize_latencies(by_priority: dict[str, list[float]]) -> Results:
-    """Return the quantiles of all `Allocate` calls, and of those of each priority."""
+    """Return the number and the quantiles of the answered `Allocate` calls, in all and by priority.
+
+    A saturated replica may answer none of a low priority.
+    """
     samples = {"": list(chain.from_iterable(by_priority.values()))}
-    samples |= {f"{priority}_": by_priority[priority] for priority in sorted(by_priority)}
-    results = {}
+    samples |= {f"{name}_": by_priority.get(name, []) for name in _PRIORITIES}
+    results: Results = {}
     for prefix, seconds in samples.items():
-        p50, p99 = quantiles_ms(seconds)
-        results |= {f"{prefix}p50": (p50, "ms"), f"{prefix}p99": (p99, "ms")}
+        results[f"{prefix}answered"] = (len(seconds), "calls")
+        if seconds:
+            p50, p99 = quantiles_ms(seconds)
+            results |= {f"{prefix}p50": (p50, "ms"), f"{prefix}p99": (p99, "ms")}
     return results
 
 
