@@ -39,7 +39,9 @@ VALID = allocate_request(resources={"cpu": 1}).SerializeToString()
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    directory = tmp_path_factory.mktemp("guards")
+    # Nested, so that a name which escapes the cluster's directory stays apart from other tests.
+    directory = tmp_path_factory.mktemp("guards") / "cluster"
+    directory.mkdir()
     local = LocalCluster.create(
         directory, replicas=1, any_ports=True, settings={"tls": {"mode": "off"}}
     )

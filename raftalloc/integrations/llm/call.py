@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -92,7 +93,8 @@ class Quote(NamedTuple):
     def generated(self, seconds: float) -> Tokens:
         """Estimate the usage of a call that has run for some time and shown no output."""
         typical, cautious = self.forecast
-        return Tokens(typical.input, min(cautious.output, int(seconds * TOKENS_PER_SECOND)))
+        output = math.ceil(seconds * TOKENS_PER_SECOND)
+        return Tokens(typical.input, min(cautious.output, output))
 
     def acquire_arguments(self) -> dict[str, Any]:
         """Return the arguments of `RateLimiter.acquire`, except the timeout."""
