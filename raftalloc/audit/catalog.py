@@ -100,7 +100,9 @@ CATALOG: Final[dict[str, Treatment]] = {
         replaces="ReservationMoved ReservationEnded",
         notes="ReservationOpened ReservationAtRisk ReservationTriggered ReservationNotBooked",
     ),
-    **_group(ALLOCATION, "request_id", creates="Queued", implies="Withdrawn"),
+    **_group(
+        ALLOCATION, "request_id", creates="Queued", replaces="Prioritized", implies="Withdrawn"
+    ),
     **_group(
         ALLOCATION,
         "allocation_id",

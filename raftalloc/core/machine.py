@@ -33,6 +33,7 @@ from raftalloc.core.decide.node_assignments import rebind, replace_victims
 from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.pools import definitions as pools
 from raftalloc.core.decide.pools import scaling
+from raftalloc.core.decide.priority import prioritize
 from raftalloc.core.decide.queue_settings import set_queue
 from raftalloc.core.decide.quotas import change_quotas
 from raftalloc.core.decide.rejection_events import build_refused_event
@@ -73,6 +74,7 @@ from raftalloc.core.model.commands import (
     Migrate,
     OpenSession,
     Origin,
+    Prioritize,
     RegisterNode,
     Release,
     RemoveNode,
@@ -306,6 +308,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return allocations.renew_wait(state, command, origin)
         case Cancel():
             return allocations.cancel(state, command, origin)
+        case Prioritize():
+            return prioritize(state, command, origin)
         case Reserve() if command.name:
             return reserve_named(state, command, origin)
         case Reserve() if command.cron or command.trigger:

@@ -225,6 +225,7 @@ class SyncResourceManager:
     raise_rules = _blocking(ResourceManager.raise_rules)
     set_queue = _blocking(ResourceManager.set_queue)
     get_queue = _blocking(ResourceManager.get_queue)
+    prioritize = _blocking(ResourceManager.prioritize)
     get_utilization_metrics = _blocking(ResourceManager.get_utilization_metrics)
     usage_report = _blocking(ResourceManager.usage_report)
     analyze_trends = _blocking(ResourceManager.analyze_trends)

@@ -71,6 +71,8 @@ class QuotaMixin(ManagerBase):
                 The kinds include "cost", "tokens" and "tokens.PROVIDER".
             workflow_budgets: The same for each workflow, where the period is optional: `{"cost": 5}`.
             adjustments: Automatic adjustment rules by name. See `set_quota_rule`.
+            default_duration: Duration of a request that names none, or None to inherit it.
+            max_duration: Longest duration of a request with its extensions, or None for no limit.
             grace_period: Duration before over-quota allocations are ended.
             burst_allowance: Multiplier on the limits during a burst, such as 1.5.
             burst_period: Duration of a burst. Required with `burst_allowance`.

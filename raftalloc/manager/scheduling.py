@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import (
     admin_pb2,
+    queue_pb2,
     reservations_pb2,
 )
 from raftalloc.client.handles.reservation import Reservation, find_id
@@ -15,11 +16,13 @@ from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.client.model.requests import (
     Constraint,
     Priority,
+    parse_priority,
 )
 from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Rejected
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import (
     Duration,
@@ -70,6 +73,24 @@ class SchedulingMixin(ManagerBase):
     async def get_queue(self) -> QueueSettings:
         """Return the cluster-wide queue settings, with durations in seconds."""
         return QueueSettings.of((await self.client.queue.get_queue()).settings)
+
+    async def prioritize(self, request_id: int, priority: Priority | str) -> None:
+        """Change the priority of a pending request, which keeps its ID and its age.
+
+        Args:
+            request_id: The ID of the request, as `raftalloc queue list` shows it.
+            priority: The new priority class. Members that have started keep theirs.
+
+        Raises:
+            Forbidden: The caller may not submit at this priority, or the request is another
+                principal's and the caller lacks the permission `terminate`.
+            Rejected: `NOT_WAITING` if the request has left the queue.
+        """
+        request = queue_pb2.PrioritizeRequest(
+            request_id=check_integer(request_id, field="request_id"),
+            priority=parse_priority(priority),
+        )
+        await self.client.queue.prioritize(request)
 
     async def reserve_resources(
         self,

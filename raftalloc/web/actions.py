@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, reservations_pb2, throttle_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, reservations_pb2, throttle_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.system import SystemClock
 from raftalloc.values.times import to_duration_ms
@@ -34,6 +34,7 @@ _ACTIONS: Final[dict[str, Handler]] = {
     "drain": _drain,
     "cancel": rpc(lambda client: client.allocator.cancel, allocator_pb2.CancelRequest),
     "terminate": rpc(lambda client: client.allocator.terminate, allocator_pb2.TerminateRequest),
+    "prioritize": rpc(lambda client: client.queue.prioritize, queue_pb2.PrioritizeRequest),
     "cancel_reservation": rpc(
         lambda client: client.reservations.cancel, reservations_pb2.CancelReservationRequest
     ),

@@ -18,6 +18,7 @@ from raftalloc.client.stubs.quotas import prepare_merge
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import Rejected
+from raftalloc.values.times import format_exact_duration
 from raftalloc.web.arguments import parse_message, take_text, take_texts
 
 if TYPE_CHECKING:
@@ -28,6 +29,10 @@ if TYPE_CHECKING:
 
 _AMOUNT_KEYS: Final = tuple(spec.key for spec in FIELDS if spec.type is FieldType.AMOUNTS)
 _COUNT_KEYS: Final = tuple(spec.key for spec in FIELDS if spec.type is FieldType.COUNT)
+_DURATION_KEYS: Final = {
+    "default_duration_ms": "default_duration",
+    "max_duration_ms": "max_duration",
+}
 _DEFAULTS: Final = {"parent": "root", "weight": "1"}
 
 
@@ -45,6 +50,11 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
     }
     present = {field.name: value for field, value in allowance.ListFields()}
     form |= {key: str(present[key]) for key in _COUNT_KEYS if key in present}
+    form |= {
+        key: format_exact_duration(present[name])
+        for name, key in _DURATION_KEYS.items()
+        if name in present
+    }
     tables = {"limits": quota.limits, **{key: getattr(allowance, key) for key in _AMOUNT_KEYS}}
     for key, amounts in tables.items():
         form |= {f"{key}/{kind}": format_quantity(kind, amounts[kind]) for kind in amounts}

@@ -218,6 +218,19 @@ async def cancel(world, rng):
         )
 
 
+@operation(emits="Prioritized", fast_path=False)
+async def prioritize(world, rng):
+    message = ResourceRequest(
+        agent_id=agent(rng), resources={"cpu": 4}, count=500, wait=5, duration=0.2
+    ).to_message()
+    response = await world.client.allocator.allocate(message)
+    for queued in (response.queued, response.granted.queued):
+        if queued.request_id:
+            await world.manager.prioritize(queued.request_id, rng.choice(["low", "critical"]))
+            owned = {"request_id": queued.request_id, "agent_id": message.agent_id}
+            await world.client.allocator.cancel(allocator_pb2.CancelRequest(**owned))
+
+
 @operation(emits="WaitRenewed", fast_path=False)
 async def renew_wait(world, rng):
     message = ResourceRequest(
@@ -375,6 +388,8 @@ async def set_quota(world, rng):
         "enforcement": rng.choice(["strict", "soft"]),
         "budgets": {"cpu": rng.choice(["300s/day", "1h/day", "100h/month"])},
         "grace_period": 1,
+        "default_duration": rng.choice([None, 5]),
+        "max_duration": rng.choice([None, 600]),
     }
     burst = rng.choice([{}, {"burst_allowance": 1.5, "burst_period": 1}])
     limits = {"cpu": rng.choice([16, 64])}

@@ -295,6 +295,16 @@ def test_requests_of_any_principal_can_be_cancelled_and_allocations_ended(site):
         expect(main).to_contain_text(reason)
 
 
+def test_priority_of_a_pending_request_can_be_changed(site):
+    request_id = site.submit("other_4", wait_ms=600_000)
+    main = site.visit("allocation", id=request_id)
+    main.get_by_role("button", name="Priority").click()
+    site.page.get_by_role("dialog").get_by_label("Priority").select_option(label="critical")
+    site.confirm("Change priority", f" {request_id} ")
+    expect(main).to_contain_text("critical", ignore_case=True)
+    site.run(site.manager.terminate(request_id, reason="done"))
+
+
 def test_a_quota_edit_limits_a_gpu_model_and_a_custom_kind(site):
     site.run(site.manager.register_node("licences", {"matlab": 2}, provider=True))
     site.run(site.manager.set_quota("by_model", {"matlab": 1}))

@@ -40,7 +40,7 @@ from raftalloc.core.model.quota_spec import (
 from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
-from raftalloc.core.model.rules import RULES_3, RULES_4
+from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5
 from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
@@ -540,6 +540,9 @@ class Workload:
             spec = replace(
                 spec, burst=2_000, burst_ms=self.period(), burst_priority=self.pick(0, c.HIGH)
             )
+        if self.state.rules_version >= RULES_5 and self.uses("duration rules", 0.15):
+            default_ms, max_ms = self.period_or_zero(), self.period_or_zero()
+            spec = replace(spec, default_duration_ms=default_ms, max_duration_ms=max_ms)
         if self.uses("adjustments", 0.1):
             targets = [adjustments.LIMIT] * len(limits) + [adjustments.NOMINAL] * len(nominal)
             spec = replace(
@@ -727,6 +730,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     node_assignments.Rebind: (20, Workload.rebind),
     node_assignments.ReplaceVictims: (8, Workload.replace_victims),
     c.Cancel: (15, Workload.cancel),
+    c.Prioritize: (15, lambda w: c.Prioritize(w.cancel().request_id, w.pick(*c.PRIORITIES))),
     c.Resize: (15, lambda w: c.Resize(*w.allocation(), w.demand())),
     c.Migrate: (
         12,

@@ -22,7 +22,7 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.core.model.blockers import blocked_amount, queued_blocker
 from raftalloc.core.model.commands import IN, Allocate
-from raftalloc.core.model.events import DEADLINE, Queued, Withdrawn
+from raftalloc.core.model.events import DEADLINE, Prioritized, Queued, Withdrawn
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.saved_request import SavedRequest
@@ -48,7 +48,7 @@ class _Request(NamedTuple):
 
 
 class Demand:
-    """The pending requests. Each keeps the labels that it had when it was queued."""
+    """The pending requests. Each keeps the labels that it had when it was queued, but for its priority."""
 
     def __init__(
         self, labels: Labels, on_change: Callable[[int, int, int, int, Facts], None]
@@ -75,6 +75,16 @@ class Demand:
         self._change(at_ms, event.request_id, event.count - event.started, facts)
         if is_new:
             facts.add(at_ms, measures.BLOCKED, labels, event.count - event.started)
+
+    def prioritize(self, at_ms: int, event: Prioritized, facts: Facts) -> None:
+        request = self.requests.get(event.request_id)
+        if request is None:
+            return
+        labels = _labels(request.form) | {PRIORITY: str(event.priority)}
+        form = request.form._replace(labels=tuple(labels.values()))
+        self.requests[event.request_id] = request._replace(form=self._forms.setdefault(form, form))
+        self._post(at_ms, request.form, -request.remaining, facts)
+        self._post(at_ms, form, request.remaining, facts)
 
     def withdraw(self, at_ms: int, event: Withdrawn, facts: Facts) -> None:
         request = self.requests.get(event.request_id)

@@ -41,6 +41,7 @@ from raftalloc.core.model.events import (
     NodeMeasured,
     NodeRegistered,
     Preempting,
+    Prioritized,
     Queued,
     QuotaDeleted,
     QuotaSet,
@@ -64,7 +65,8 @@ _BATCHED: Final = (Granted, Renewed, Ended)
 _SINGLE: Final = (
     *get_args(SupplyEvent | ReservationEvent | ActivityEvent),
     *(RetentionSuspended, TimeConfirmed, PricesSet, RulesSwitched),
-    *(Queued, Withdrawn, Preempting, Spared, Resized, QuotaSet, QuotaDeleted, LeaderTook),
+    *(Queued, Prioritized, Withdrawn, Preempting, Spared, Resized),
+    *(QuotaSet, QuotaDeleted, LeaderTook),
 )
 _CAPACITY_ONLY: Final = tuple(
     each for each in get_args(InventoryEvent | LimitEvent) if each not in _SINGLE
@@ -341,6 +343,8 @@ class Fold:
             case Withdrawn():
                 self.waits.withdraw(at_ms, event, facts)
                 self.demand.withdraw(at_ms, event, facts)
+            case Prioritized():
+                self.demand.prioritize(at_ms, event, facts)
             case Preempting():
                 self.allocations.victims.add(event.allocation_id)
             case Spared():

@@ -81,7 +81,9 @@ class MethodPolicy(_message.Message):
         PERMISSION_NON_PREEMPTIBLE: MethodPolicy._Permission.ValueType  # 6
         """Set `non_preemptible` in a request."""
         PERMISSION_TERMINATE: MethodPolicy._Permission.ValueType  # 7
-        """End the allocations, requests and reservations of other principals."""
+        """End the allocations, requests and reservations of other principals, and change the priority of
+        their requests.
+        """
         PERMISSION_REGISTER_NODES: MethodPolicy._Permission.ValueType  # 8
         """Register nodes and send their heartbeats."""
         PERMISSION_MANAGE_NODES: MethodPolicy._Permission.ValueType  # 9
@@ -121,7 +123,9 @@ class MethodPolicy(_message.Message):
     PERMISSION_NON_PREEMPTIBLE: MethodPolicy.Permission.ValueType  # 6
     """Set `non_preemptible` in a request."""
     PERMISSION_TERMINATE: MethodPolicy.Permission.ValueType  # 7
-    """End the allocations, requests and reservations of other principals."""
+    """End the allocations, requests and reservations of other principals, and change the priority of
+    their requests.
+    """
     PERMISSION_REGISTER_NODES: MethodPolicy.Permission.ValueType  # 8
     """Register nodes and send their heartbeats."""
     PERMISSION_MANAGE_NODES: MethodPolicy.Permission.ValueType  # 9

@@ -50,6 +50,11 @@ class QueueStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueResponse.FromString,
                 _registered_method=True)
+        self.Prioritize = channel.unary_unary(
+                '/raftalloc.api.v1.Queue/Prioritize',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeResponse.FromString,
+                _registered_method=True)
 
 
 class QueueServicer(object):
@@ -78,6 +83,17 @@ class QueueServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Prioritize(self, request, context):
+        """Changes the priority of a pending request, which keeps its ID and its age. Members that have
+        started keep their priority. The caller must be allowed to submit at the new priority, and needs
+        the permission `terminate` for another principal's request. Requires rules version 5.
+
+        Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QueueServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -95,6 +111,11 @@ def add_QueueServicer_to_server(servicer, server):
                     servicer.ListQueue,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueResponse.SerializeToString,
+            ),
+            'Prioritize': grpc.unary_unary_rpc_method_handler(
+                    servicer.Prioritize,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -179,6 +200,33 @@ class Queue(object):
             '/raftalloc.api.v1.Queue/ListQueue',
             raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_queue__pb2.ListQueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Prioritize(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Queue/Prioritize',
+            raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_queue__pb2.PrioritizeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,13 @@ class QueueStub:
     """Gets the queue settings and the number of pending requests."""
     ListQueue: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ListQueueRequest, _queue_pb2.ListQueueResponse]
     """Lists pending requests in scheduling order, one page at a time."""
+    Prioritize: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PrioritizeRequest, _queue_pb2.PrioritizeResponse]
+    """Changes the priority of a pending request, which keeps its ID and its age. Members that have
+    started keep their priority. The caller must be allowed to submit at the new priority, and needs
+    the permission `terminate` for another principal's request. Requires rules version 5.
+
+    Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
+    """
 
 @_typing.type_check_only
 class QueueAsyncStub(QueueStub):
@@ -55,6 +62,13 @@ class QueueAsyncStub(QueueStub):
     """Gets the queue settings and the number of pending requests."""
     ListQueue: _aio.UnaryUnaryMultiCallable[_queue_pb2.ListQueueRequest, _queue_pb2.ListQueueResponse]  # type: ignore[assignment]
     """Lists pending requests in scheduling order, one page at a time."""
+    Prioritize: _aio.UnaryUnaryMultiCallable[_queue_pb2.PrioritizeRequest, _queue_pb2.PrioritizeResponse]  # type: ignore[assignment]
+    """Changes the priority of a pending request, which keeps its ID and its age. Members that have
+    started keep their priority. The caller must be allowed to submit at the new priority, and needs
+    the permission `terminate` for another principal's request. Requires rules version 5.
+
+    Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
+    """
 
 class QueueServicer(metaclass=_abc_1.ABCMeta):
     """Configures the scheduling queue and lists pending requests."""
@@ -84,5 +98,18 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ListQueueResponse, _abc.Awaitable[_queue_pb2.ListQueueResponse]]:
         """Lists pending requests in scheduling order, one page at a time."""
+
+    @_abc_1.abstractmethod
+    def Prioritize(
+        self,
+        request: _queue_pb2.PrioritizeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_queue_pb2.PrioritizeResponse, _abc.Awaitable[_queue_pb2.PrioritizeResponse]]:
+        """Changes the priority of a pending request, which keeps its ID and its age. Members that have
+        started keep their priority. The caller must be allowed to submit at the new priority, and needs
+        the permission `terminate` for another principal's request. Requires rules version 5.
+
+        Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
+        """
 
 def add_QueueServicer_to_server(servicer: QueueServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

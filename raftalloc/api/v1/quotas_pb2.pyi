@@ -323,6 +323,8 @@ class Allowance(_message.Message):
     WORKFLOW_BUDGETS_FIELD_NUMBER: _builtins.int
     NOMINAL_FROM_PARENT_FIELD_NUMBER: _builtins.int
     NESTED_AGENT_LIMITS_FIELD_NUMBER: _builtins.int
+    DEFAULT_DURATION_MS_FIELD_NUMBER: _builtins.int
+    MAX_DURATION_MS_FIELD_NUMBER: _builtins.int
     allocations_max: _builtins.int
     """The maximum number of live allocations across this quota and its descendants."""
     agent_allocations_max: _builtins.int
@@ -353,6 +355,15 @@ class Allowance(_message.Message):
     nested_agent_limits: _builtins.bool
     """Applies the per-agent limits beside the inherited ones instead of overriding them. Set for a
     scoped caller. Needs rules version 3.
+    """
+    default_duration_ms: _builtins.int
+    """The duration of a request that names none. If 0, it is inherited from the parent, or else it is
+    the maximum duration. Needs rules version 5.
+    """
+    max_duration_ms: _builtins.int
+    """The longest duration of a request, including its extensions, across this quota and its
+    descendants. A longer one is rejected with DURATION_EXCEEDED, also if the quota is soft. 0 sets
+    no limit. Needs rules version 5.
     """
     @_builtins.property
     def nominal(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -404,10 +415,12 @@ class Allowance(_message.Message):
         workflow_budgets: _abc.Iterable[Global___Budget] | None = ...,
         nominal_from_parent: _builtins.bool = ...,
         nested_agent_limits: _builtins.bool = ...,
+        default_duration_ms: _builtins.int = ...,
+        max_duration_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "agent_allocations_max", b"agent_allocations_max", "allocations_max", b"allocations_max", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "adjustments", b"adjustments", "agent_allocations_max", b"agent_allocations_max", "agent_limits", b"agent_limits", "allocations_max", b"allocations_max", "borrowing_limits", b"borrowing_limits", "budgets", b"budgets", "burst", b"burst", "burst_ms", b"burst_ms", "burst_priority", b"burst_priority", "grace_ms", b"grace_ms", "lending_limits", b"lending_limits", "nested_agent_limits", b"nested_agent_limits", "nominal", b"nominal", "nominal_from_parent", b"nominal_from_parent", "refuse_unknown", b"refuse_unknown", "soft", b"soft", "workflow_budgets", b"workflow_budgets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "adjustments", b"adjustments", "agent_allocations_max", b"agent_allocations_max", "agent_limits", b"agent_limits", "allocations_max", b"allocations_max", "borrowing_limits", b"borrowing_limits", "budgets", b"budgets", "burst", b"burst", "burst_ms", b"burst_ms", "burst_priority", b"burst_priority", "default_duration_ms", b"default_duration_ms", "grace_ms", b"grace_ms", "lending_limits", b"lending_limits", "max_duration_ms", b"max_duration_ms", "nested_agent_limits", b"nested_agent_limits", "nominal", b"nominal", "nominal_from_parent", b"nominal_from_parent", "refuse_unknown", b"refuse_unknown", "soft", b"soft", "workflow_budgets", b"workflow_budgets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__agent_allocations_max: _TypeAlias = _typing.Literal["agent_allocations_max"]  # noqa: Y015
     _WhichOneofArgType__agent_allocations_max: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max"]  # noqa: Y015

@@ -51,6 +51,7 @@ class WhatIfStep(_message.Message):
     RESIZE_FIELD_NUMBER: _builtins.int
     MIGRATE_FIELD_NUMBER: _builtins.int
     TERMINATE_FIELD_NUMBER: _builtins.int
+    PRIORITIZE_FIELD_NUMBER: _builtins.int
     TRIGGER_FIELD_NUMBER: _builtins.int
     SET_POOL_FIELD_NUMBER: _builtins.int
     DELETE_POOL_FIELD_NUMBER: _builtins.int
@@ -108,6 +109,8 @@ class WhatIfStep(_message.Message):
     @_builtins.property
     def terminate(self) -> _allocator_pb2.TerminateRequest: ...
     @_builtins.property
+    def prioritize(self) -> _queue_pb2.PrioritizeRequest: ...
+    @_builtins.property
     def trigger(self) -> _reservations_pb2.TriggerRequest: ...
     @_builtins.property
     def set_pool(self) -> _pools_pb2.SetPoolRequest: ...
@@ -146,6 +149,7 @@ class WhatIfStep(_message.Message):
         resize: _allocator_pb2.ResizeRequest | None = ...,
         migrate: _allocator_pb2.MigrateRequest | None = ...,
         terminate: _allocator_pb2.TerminateRequest | None = ...,
+        prioritize: _queue_pb2.PrioritizeRequest | None = ...,
         trigger: _reservations_pb2.TriggerRequest | None = ...,
         set_pool: _pools_pb2.SetPoolRequest | None = ...,
         delete_pool: _pools_pb2.DeletePoolRequest | None = ...,
@@ -157,11 +161,11 @@ class WhatIfStep(_message.Message):
         change_quota: Global___ChangeQuotaStep | None = ...,
         advance_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "trigger", "set_pool", "delete_pool", "move_nodes", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "prioritize", "trigger", "set_pool", "delete_pool", "move_nodes", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 

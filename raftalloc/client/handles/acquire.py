@@ -50,6 +50,7 @@ URGENT_TTL_MS: Final = 20_000
 """A shorter lease could expire before a dead connection is noticed at the usual pace."""
 GRANTED: Final = "Granted"
 WITHDRAWN: Final = "Withdrawn"
+CANCELLED: Final = "CANCELLED"
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 _GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", LEASE_EXPIRED)
 
@@ -141,6 +142,8 @@ class Acquirer:
         if len(allocations) >= max(request.count, 1):
             return Decision(allocations, None, waited, allocations[0].index)
         ended = types_pb2.Allocation() if allocations else await self._look_up(queued.request_id)
+        if ended.end_reason == CANCELLED and not cancel_index:
+            return Decision((), _cancellation(ended), waited, response.index)
         refusal = _rejection_if_ended(ended, request.count) or _timeout_rejection(
             queued, waited, len(allocations), max(request.count, 1), ended.overtaken
         )
@@ -314,6 +317,12 @@ def _concerns_request(event: events_pb2.Event, request_id: int) -> bool:
     except ValueError:
         return False
     return isinstance(detail, dict) and detail.get("request_id") == request_id
+
+
+def _cancellation(ended: types_pb2.Allocation) -> Refusal:
+    """Describe a request that another caller cancelled."""
+    by = f" by {ended.terminated_by}" if ended.terminated_by else ""
+    return Refusal(CANCELLED, f"request {ended.id} was cancelled{by} while it waited")
 
 
 def _rejection_if_ended(ended: types_pb2.Allocation, count: int) -> Refusal | None:

@@ -1075,6 +1075,25 @@ class QueueService(Service):
             stale=stale,
         )
 
+    async def prioritize(
+        self,
+        request: queue_pb2.PrioritizeRequest,
+        *,
+        timeout: float | None = None,
+    ) -> queue_pb2.PrioritizeResponse:
+        """Changes the priority of a pending request, which keeps its ID and its age. Members that have
+        started keep their priority. The caller must be allowed to submit at the new priority, and needs
+        the permission `terminate` for another principal's request. Requires rules version 5.
+
+        Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
+        """
+        return await self._caller.write(
+            self._method("Prioritize"),
+            request,
+            queue_pb2.PrioritizeResponse,
+            timeout=timeout,
+        )
+
 
 class QuotasService(Service):
     """Manages the quota tree and budget delegations."""

@@ -11,7 +11,14 @@ from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.access.targets import Target, command_targets
 from raftalloc.core.model import access
 from raftalloc.core.model.calendars import DAY_MS
-from raftalloc.core.model.commands import CRITICAL, HIGH, PRIORITY_NAMES, Allocate, Command
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    PRIORITY_NAMES,
+    Allocate,
+    Command,
+    Prioritize,
+)
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.state.quotas.tenancy import in_tenant, was_deleted
 from raftalloc.core.state.reservations.access import find_booking
@@ -102,6 +109,21 @@ class Authority:
                 )
         if isinstance(command, Allocate) and (command.reservation or command.reservation_id):
             self._check_unreserved_kinds(state, command)
+        if isinstance(command, Prioritize):
+            self._check_request_owner(state, command)
+
+    def _check_request_owner(self, state: State, command: Prioritize) -> None:
+        """Only a principal that may end another's request may change its priority."""
+        pending = state.queue.requests.get(command.request_id)
+        if pending is not None and pending.queued.principal == self.principal:
+            return
+        for target in command_targets(state, command):
+            if not self.also_has(state, access.TERMINATE, target):
+                raise Forbidden(
+                    f"request_id: principal {self.principal} has no pending request "
+                    f"{command.request_id}, and changing another's needs the permission "
+                    f"{access.TERMINATE}; check the ID, or ask an operator"
+                )
 
     def _check_unreserved_kinds(self, state: State, command: Allocate) -> None:
         """A draw is never preempted, so a small standing reservation must not protect a whole node."""

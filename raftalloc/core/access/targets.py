@@ -59,6 +59,9 @@ def command_targets(state: State, command: Command) -> Iterator[Target]:
             yield from (Target("name", name, None) for name in command.quotas or ("",))
         case commands.Resize() | commands.Terminate() | commands.Migrate():
             yield from work_targets(state, command.allocation_id)
+        case commands.Prioritize():
+            for target in _pending_targets(state, command.request_id):
+                yield target._replace(priority=command.priority)
         case commands.DelegateBudget():
             yield Target("agent_type", command.agent_type, None)
         case throttle.DrawRate() | throttle.AcquirePermit():
@@ -76,6 +79,14 @@ def work_targets(state: State, subject_id: int) -> Iterator[Target]:
         yield Target("id", owner.agent_type, owner.pool(state))
     elif subject_id >= state.next_id:  # It could be issued to anyone before the command applies.
         yield Target("id")
+
+
+def _pending_targets(state: State, request_id: int) -> Iterator[Target]:
+    """Like `work_targets`, but a started member that shares the request's ID does not count."""
+    if pending := state.queue.requests.get(request_id):
+        yield Target("request_id", pending.queued.agent_type, pending.queued.terms.pool)
+    elif request_id >= state.next_id:
+        yield Target("request_id")
 
 
 def node_target(state: State, node_id: str) -> Target:

@@ -43,6 +43,7 @@ from raftalloc.core.placement.providers import (
     check_named_providers,
     constraints_select_providers,
 )
+from raftalloc.core.quota import durations
 from raftalloc.core.scheduler.admission import start_members
 from raftalloc.core.scheduler.attribution import attribute
 from raftalloc.core.scheduler.backfill.blocking_plan import check_held
@@ -114,6 +115,9 @@ def allocate(
     """
     if rejection := check_not_deleted(state, origin.principal, command.agent_type):
         return rejection
+    if rejection := durations.check_request(state, command):
+        return rejection
+    command = durations.with_default(state, command)
     queued = to_queued(state, command, origin)
     if started:  # Each earlier member took one ID, and the request has that of the first.
         queued = replace(queued, request_id=queued.request_id - started)
@@ -353,18 +357,22 @@ def build_ended_event(state: State, row: int, reason: str) -> Ended:
 # Pending requests
 
 
+def not_pending_rejection(state: State, request_id: int) -> Rejection:
+    """Build the rejection for a request that has left the queue or never existed."""
+    is_known = was_issued(request_id, state.next_id)
+    code = rejections.NOT_WAITING if is_known else rejections.UNKNOWN_ALLOCATION
+    return Rejection(code, "request_id", str(request_id))
+
+
 def _find_owned_request(
     state: State, command: Cancel | RenewWait, origin: Origin
 ) -> pending.PendingRequest | Rejection:
     request = state.queue.requests.get(command.request_id)
-    subject = str(command.request_id)
     if request is None:
-        is_known = was_issued(command.request_id, state.next_id)
-        code = rejections.NOT_WAITING if is_known else rejections.UNKNOWN_ALLOCATION
-        return Rejection(code, "request_id", subject)
+        return not_pending_rejection(state, command.request_id)
     queued = request.queued
     if (queued.principal, queued.agent_id) != (origin.principal, command.agent_id):
-        return Rejection(rejections.WRONG_OWNER, "agent_id", f"request {subject}")
+        return Rejection(rejections.WRONG_OWNER, "agent_id", f"request {command.request_id}")
     return request
 
 

@@ -24,7 +24,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.timeline import capacity_profile
-from raftalloc.core.quota import checks
+from raftalloc.core.quota import checks, durations
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import charged_parts
@@ -84,7 +84,9 @@ def _extend_original(
 
 
 def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
-    """Check an extension against budgets, its own reservation and future bookings."""
+    """Check an extension against the maximum duration, budgets, its reservation and future bookings."""
+    if rejection := durations.check_extension(state, row, new_ends_ms):
+        return rejection
     # A migration's replacement is uncharged. `_extend_original` checks the budgets for it.
     if state.has_budgets and not state.is_uncharged(row):
         shortfall = next(_check_extension_budgets(state, row, new_ends_ms - ends_ms), None)

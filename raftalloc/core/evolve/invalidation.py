@@ -356,6 +356,11 @@ def on_level_changed(state: State, request_id: int) -> None:
     on_order_changed(state)
 
 
+def on_priority_changed(state: State) -> None:
+    state.reservations.has_sharing_changed = True
+    on_buckets_rebuilt(state)
+
+
 def on_queue_settings_changed(state: State) -> None:
     state.caches.unplannable.clear()  # The settings decide what a request may await.
     _wake_agent_limits(state)

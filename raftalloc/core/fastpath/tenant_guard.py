@@ -1,4 +1,4 @@
-"""Stop a run before a draw from a shared reservation, or a change that may fire a trigger."""
+"""Stop a run before a draw from a shared reservation, a duration rule or a possible trigger."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.quota_guard import is_under
+from raftalloc.core.quota import durations
 from raftalloc.core.state.root import State
 
 
@@ -30,6 +31,17 @@ def count_before_draw(state: State, run: Run) -> int:
         ends_in_time = inputs.duration_ms <= group.first.until_ms - state.now_ms
         may_draw |= fits & ends_in_time & np.isin(inputs.quotas, quotas)
     return int(np.flatnonzero(~run.is_release)[may_draw].min(initial=len(run.is_release)))
+
+
+def count_before_duration_rule(state: State, run: Run) -> int:
+    """Count the commands before the first request that gets a default duration or is too long."""
+    quotas, indices = distinct(run.inputs.quotas)
+    rules = [durations.effective_rules(state, quota) for quota in work.counted(quotas, 5)]
+    default_ms = np.array([each.default_ms for each in rules], np.int64)[indices]
+    max_ms = np.array([each.max_ms for each in rules], np.int64)[indices]
+    duration_ms = run.inputs.duration_ms
+    is_affected = np.where(duration_ms > 0, (max_ms > 0) & (duration_ms > max_ms), default_ms > 0)
+    return int(np.flatnonzero(~run.is_release)[is_affected].min(initial=len(run.is_release)))
 
 
 def count_before_trigger(state: State, run: Run) -> int:

@@ -537,6 +537,14 @@ class Terminate:
     pending_only: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Prioritize:
+    """Change the priority of a pending request."""
+
+    request_id: int
+    priority: int
+
+
 Command = (
     Allocate
     | Renew
@@ -603,6 +611,7 @@ Command = (
     | node_assignments.ReplaceVictims
     | CloseSession
     | AdjustSpending
+    | Prioritize
 )
 
 

@@ -94,6 +94,8 @@ class QuotaSpec:
         workflow_budgets: Budgets that each workflow in this subtree has for itself.
         nominal_from_parent: `nominal` is a share of the parent's; see `quota.nominal_shares`.
         nested_agent_limits: The per-agent limits apply beside the inherited ones, not instead.
+        default_duration_ms: The duration of a request that names none; see `quota.durations`.
+        max_duration_ms: The longest duration that may be requested; 0 means unlimited.
     """
 
     nominal: Vector = ()
@@ -113,6 +115,8 @@ class QuotaSpec:
     workflow_budgets: tuple[Budget, ...] = ()
     nominal_from_parent: bool = False
     nested_agent_limits: bool = False
+    default_duration_ms: int = 0
+    max_duration_ms: int = 0
 
     @property
     def kinds(self) -> tuple[str, ...]:

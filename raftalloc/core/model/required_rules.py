@@ -35,7 +35,7 @@ from raftalloc.core.model.constraints import needs_rules_2
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import is_billed_kind
-from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4
+from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5
 
 ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     RULES_1: (
@@ -63,6 +63,7 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
         operations.ConfirmTime, operations.RecordBackup,
     ),
     RULES_4: (commands.CloseSession, commands.AdjustSpending,),
+    RULES_5: (commands.Prioritize,),
 }  # fmt: skip
 
 RECOVERY_COMMANDS: Final = (recovery.PauseScheduling, recovery.ResumeScheduling)
@@ -109,6 +110,9 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         Allocate: ("terms.providers", "terms.constrains_providers"),
         commands.MeasureNode: ("busy_devices",),
         commands.TakeLead: ("restart",),
+    },
+    RULES_5: {
+        commands.ApplyQuotas: ("nodes.allowance.default_duration_ms", "nodes.allowance.max_duration_ms"),
     },
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""

@@ -23,6 +23,7 @@ from raftalloc.core.query.unready_nodes import (
     unready_for_request,
     unready_for_reservation,
 )
+from raftalloc.core.quota import durations
 from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -38,6 +39,8 @@ def add_rejection_details(
     """
     work.spend()
     command = envelope.command
+    if isinstance(command, Allocate):
+        command = durations.with_default(state, command)
     if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:

@@ -33,6 +33,7 @@ from raftalloc.core.model.commands import (
     Entry,
     OpenSession,
     Origin,
+    Prioritize,
     RenewWait,
     Reserve,
     SetQueue,
@@ -325,7 +326,7 @@ class CounterfactualRun:
             command = None if is_moved else self._retarget(envelope.command, allocation_id)
         elif isinstance(command, ApplyQuotas):
             command = without_versions(command)
-        elif isinstance(command, Cancel):
+        elif isinstance(command, Cancel | Prioritize):
             command = replace(command, request_id=self._translate_id(command.request_id))
         elif isinstance(command, SetPool) and command.version != CREATE:
             command = replace(command, version=ANY_VERSION)

@@ -154,7 +154,8 @@ def _classify_outcomes(
     envelopes = rows.envelopes[offset : offset + len(part)]
     flags_by_outcome = [
         (
-            _is_single_grant(envelope, outcome) and not _has_imposed_end(state, envelope, outcome),
+            _is_single_grant(envelope, outcome)
+            and not _has_unrequested_end(state, envelope, outcome),
             _is_simple_release(state, envelope, outcome),
             _is_renewal(envelope, outcome),
         )
@@ -261,8 +262,8 @@ def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
     return command.count == 1 and not (command.terms.alternatives or command.reservation)
 
 
-def _has_imposed_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
-    """Return whether the scheduler gave an end time to a request without a duration.
+def _has_unrequested_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    """Return whether a reservation or a default duration gave the request an end time.
 
     Such a grant is sent as a full message.
     """

@@ -27,7 +27,7 @@ from raftalloc.core.query import explain, views
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.query.rivals import add_rivals, name_rivals
-from raftalloc.core.quota import checks
+from raftalloc.core.quota import checks, durations
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server.convert import responses
 from raftalloc.service.reads import decisions
@@ -82,7 +82,9 @@ def for_request(
 ) -> allocator_pb2.ExplainResponse:
     """Explain the outcome that a request would have if submitted now."""
     result = explain.explain(state, command, principal=principal)
-    queued = to_queued(state, command, Origin(principal))
+    if durations.check_request(state, command):  # No change to the fleet would admit it.
+        return build_response(result, records.BlockerSets((), ()), index)
+    queued = to_queued(state, durations.with_default(state, command), Origin(principal))
     return build_response(result, _analyze(state, queued), index)
 
 

@@ -177,6 +177,12 @@ def _parse_quota_spec(field: str, name: str, message: quotas_pb2.Allowance) -> Q
         raise InvalidRequest(
             f"{field}.burst_ms", "is required with burst", "set the maximum burst duration"
         )
+    if 0 < message.max_duration_ms < message.default_duration_ms:
+        raise InvalidRequest(
+            f"{field}.default_duration_ms",
+            "is longer than the maximum duration",
+            "lower the default, or raise the maximum",
+        )
     # Unset fields keep the defaults of the record.
     present = {descriptor.name: value for descriptor, value in message.ListFields()}
     values = {

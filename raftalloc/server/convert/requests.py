@@ -272,6 +272,14 @@ def parse_terminate(request: allocator_pb2.TerminateRequest) -> commands.Termina
     )
 
 
+def parse_prioritize(request: queue_pb2.PrioritizeRequest) -> commands.Prioritize:
+    request_id = validation.required_id("request_id", request.request_id)
+    if not request.priority:
+        choices = ", ".join(commands.PRIORITY_NAMES.values())
+        raise InvalidRequest("priority", "is required", f"use one of: {choices}")
+    return commands.Prioritize(request_id, parse_priority(request.priority))
+
+
 def parse_release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
     return commands.Release(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),

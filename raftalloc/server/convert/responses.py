@@ -29,7 +29,7 @@ from raftalloc.core.model.rejections.record import UnreadyNode
 from raftalloc.core.query import explain_preemption, views
 from raftalloc.core.query.explain import AWAITED, NODE_NOT_READY, PROMISED, RESERVED
 from raftalloc.core.query.rejection_details import add_rejection_details
-from raftalloc.core.quota import checks
+from raftalloc.core.quota import checks, durations
 from raftalloc.core.quota.checks import WORKFLOW_BUDGET
 from raftalloc.server.status import rejection_to_proto
 from raftalloc.service.reads.estimates import Outlook, get_estimate
@@ -506,7 +506,7 @@ def allocate_response(
     response.granted.allocations.extend(
         work.counted(_grant_members(state, envelope, outcome, result.granted[row]), 3)
     )
-    command = envelope.command
+    command = durations.with_default(state, envelope.command)
     if not (command.duration_ms or command.reservation_id):
         # The request asked for no end, so any end was imposed to make way for a reservation.
         # The exception is a request that names its own reservation, and ends with it.

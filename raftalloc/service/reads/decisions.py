@@ -37,6 +37,7 @@ from raftalloc.core.query.explain import explain_queued
 from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.query.node_comparison import Candidate, compare_nodes
 from raftalloc.core.query.rivals import add_rivals
+from raftalloc.core.quota import durations
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,
 )
@@ -116,7 +117,8 @@ def _explain_admission(
     """Explain an admission decision, or return None if the event has no request."""
     request = _find_pending_request(state, event)
     if request is None and envelope is not None and isinstance(envelope.command, Allocate):
-        request = to_queued(state, envelope.command, envelope.origin)
+        command = durations.with_default(state, envelope.command)
+        request = to_queued(state, command, envelope.origin)
     if request is None:
         return None
     is_gang = request.gang

@@ -16,6 +16,7 @@ from raftalloc.core.model.events import (
     Granted,
     Migrating,
     Preempting,
+    Prioritized,
     Queued,
     Renewed,
     Resized,
@@ -140,6 +141,7 @@ class HistoryQueries:
         resized: Resized | None = None
         renewed: Renewed | None = None
         terminated: Terminated | None = None
+        priority = 0
         while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
@@ -154,6 +156,8 @@ class HistoryQueries:
                             ended_ms = block.at_ms
                         case Terminated():
                             terminated = item.event
+                        case Prioritized(request_id=found) if found == subject_id:
+                            priority = priority or item.event.priority
                         case Migrating() | Stayed() if item.event.allocation_id == subject_id:
                             if replacement < 0:  # The latest event wins.
                                 replacement = getattr(item.event, "replacement", 0)
@@ -168,8 +172,9 @@ class HistoryQueries:
                             last = _with_final_values(item.event, resized, renewed)
                             return FinishedRequest(last, None, block.at_ms, *details, terminated)
                         case Queued(request_id=found) if found == subject_id and reason:
+                            queued = replace(item.event, priority=priority or item.event.priority)
                             return FinishedRequest(
-                                None, item.event, 0, index, reason, ended_ms, terminated=terminated
+                                None, queued, 0, index, reason, ended_ms, terminated=terminated
                             )
                         case _:
                             continue

@@ -30,7 +30,7 @@ from raftalloc.core.scheduler import grants
 from raftalloc.core.scheduler.reservations.booking import search
 from raftalloc.core.state.queue import pending as queue
 from tests.core.support.budgets import set_prices, set_quota
-from tests.core.support.commands import allocate, node, provider, quota, reserve
+from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
 from tests.core.support.harness import Harness
 from tests.core.support.walk import Walk
 from tests.core.throttle.harness import caller, cost, rate
@@ -308,6 +308,11 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         [set_quota("a"), AdjustSpending("a", "cost", -1, "why")],
         1001,
         ("kind", "a"),
+    ),
+    "DURATION_EXCEEDED": (
+        [quota_with("a", max_duration_ms=60_000), allocate("a", cpu=1, duration_ms=90_000)],
+        1001,
+        ("duration_ms", "a"),
     ),
     "UNPRICED_MODEL": (
         [SET_LIMIT, set_quota("default", budgets={"cost": "5/day"}), ACQUIRE],

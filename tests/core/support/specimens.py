@@ -235,6 +235,7 @@ COMMANDS: tuple[Command, ...] = (
     throttle.DrawRate(PAYER, "h", 2, billing=MeterReading(True, *COSTS[:5], *COSTS[:5])),
     costs.SetPrices((), (costs.TokenPrice("llm", costs.LIST, 0, source="openai"),), "USD"),
     commands.AdjustSpending("team", "cost", -5, "mistyped price", "w"),
+    commands.Prioritize(7, commands.CRITICAL),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -412,6 +413,7 @@ EVENTS: tuple[Event, ...] = (
     events.Answered(10, 5, "", 1, 1, 7, 1, 12, acknowledged=4),
     CallsBilled("llm", "h", "alice", held=COSTS[0], accrued=COSTS[1]),
     events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
+    events.Prioritized(7, commands.CRITICAL, "operator", "a_1", "w"),
 )  # fmt: skip
 
 

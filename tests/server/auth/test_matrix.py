@@ -39,6 +39,7 @@ ALLOWED = {
         Quotas.ReturnBudget Throttle.Acquire Throttle.Settle Throttle.Draw Throttle.AwaitTurn
         Reservations.Reserve
         Allocator.RenewWait Reservations.Cancel Reservations.Trigger Analytics.ReportUse
+        Queue.Prioritize
     """,
     "admin operator": "Allocator.Terminate",
     FLEET + " node": "Fleet.RegisterNode Fleet.Heartbeat",

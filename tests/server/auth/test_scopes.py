@@ -1,5 +1,7 @@
 """A binding confines writes to its quota subtree, pool and priority ceiling."""
 
+from contextlib import suppress
+
 import pytest
 
 from raftalloc.api.v1 import (
@@ -7,6 +9,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
     pools_pb2,
+    queue_pb2,
     quotas_pb2,
     reservations_pb2,
     throttle_pb2,
@@ -198,6 +201,34 @@ def test_pool_binding_confines_nodes_and_requests():
         assert [each.node_id for each in nodes.nodes] == ["g1", "g2"]
         listed = await operator.allocator.list(allocator_pb2.ListRequest())
         assert [each.node_id for each in listed.allocations] == ["g1"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("role", "allowed"),
+    [("agent", [("own", HIGH)]), ("operator", [("own", HIGH), ("own", CRITICAL), ("red", HIGH)])],
+)
+def test_priority_change_needs_the_ceiling_and_the_request(role, allowed):
+    async def scenario(harness):
+        await two_teams(harness)
+        await harness.admin.allocator.allocate(request("blue", 1_000_000))
+        caller = await harness.as_principal("alice", role, quota="red")
+        ids = {"unissued": 1 << 40}
+        for name, client in (("own", caller), ("red", harness.admin), ("blue", harness.admin)):
+            waiting = request("blue" if name == "blue" else "red", wait_ms=HOUR_MS)
+            ids[name] = (await client.allocator.allocate(waiting)).queued.request_id
+        accepted = []
+        for name, priority in (
+            ("own", HIGH),
+            ("own", CRITICAL),
+            *((each, HIGH) for each in ("red", "blue", "unissued")),
+        ):
+            message = queue_pb2.PrioritizeRequest(request_id=ids[name], priority=priority)
+            with suppress(Forbidden):
+                await caller.queue.prioritize(message)
+                accepted.append((name, priority))
+        assert accepted == allowed
 
     run(scenario)
 

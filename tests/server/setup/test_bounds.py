@@ -102,6 +102,7 @@ EXAMPLES = {
             "burst_ms": 1, "burst_priority": 3, "nested_agent_limits": True,
         },
     ),
+    "durations": quota(allowance={"default_duration_ms": 1, "max_duration_ms": DAY_MS}),
     "nominal from parent": quota(allowance={"nominal_from_parent": True}),
     "default quota": quota("default", allowance={"refuse_unknown": True}),
     "rolling budget": budget(

@@ -77,6 +77,8 @@ def build_random_setup(manager, rng):
             enforcement="soft",
             nominal={"disk": 1.5},
             nested_agent_limits=True,
+            default_duration="90m",
+            max_duration="2d",
             budgets=some(
                 gpu=["100m/day,preempt", "7s/5h,warn=none"],
                 memory="1.5h/month,warn=50%",

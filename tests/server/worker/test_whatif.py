@@ -331,6 +331,7 @@ def test_every_step_type_runs(run):
         Step(migrate=allocator_pb2.MigrateRequest(allocation_id=1)),
         Step(terminate=allocator_pb2.TerminateRequest(allocation_id=1, reason="stuck")),
         Step(release=allocator_pb2.ReleaseRequest(allocation_id=1)),
+        Step(prioritize=queue_pb2.PrioritizeRequest(request_id=1, priority=1)),
         Step(cancel=allocator_pb2.CancelRequest(request_id=1)),
         Step(reserve=reservations_pb2.ReserveRequest(
             workflow_id="w", resources={"cpu": 1_000}, start_ms=1 << 40, duration_ms=1_000

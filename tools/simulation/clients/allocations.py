@@ -22,6 +22,7 @@ from raftalloc.core.model.commands import (
     CommandEnvelope,
     OpenSession,
     Origin,
+    Prioritize,
     RegisterNode,
     Release,
     Renew,
@@ -214,6 +215,8 @@ class Caller:
             return Renew(held.allocation_id, held.token, self._name)
         if roll < 0.47 and self._waiting:
             return RenewWait(self._waiting[-1], self._name)
+        if roll < 0.485 and self._waiting:
+            return Prioritize(self._waiting[-1], rng.randrange(LOW, CRITICAL + 1))
         if roll < 0.5 and self._waiting:
             return Cancel(self._waiting.pop(), self._name)
         if roll < 0.53 and self._reservations:

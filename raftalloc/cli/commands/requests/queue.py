@@ -167,6 +167,22 @@ def list_queue(
     show_list(connection, queue_pb2.ListQueueRequest(page_size=limit, page_after=after))
 
 
+@app.command("prioritize")
+@cluster_command
+def prioritize(
+    connection: Connection,
+    request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
+    priority: Annotated[
+        arguments.Priority, typer.Argument(case_sensitive=False, help="The new priority.")
+    ],
+) -> None:
+    """Change the priority of a pending request, which keeps its ID and its age."""
+    request = queue_pb2.PrioritizeRequest(request_id=request_id, priority=priority.message)
+    response = connection.call(lambda client: client.queue.prioritize(request))
+    text = f"request {request_id} has priority {priority}"
+    connection.show(response, lambda: output.print_line(text, note=f"index {response.index}"))
+
+
 def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> None:
     """Fetch and print one page of the queue."""
     response = connection.call(lambda client: client.queue.list_queue(request))

@@ -24,6 +24,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
     pools_pb2,
+    queue_pb2,
     reservations_pb2,
     simulation_pb2,
     usage_pb2,
@@ -406,6 +407,16 @@ def terminate(allocation_id: TargetId, reason: Annotated[str, typer.Option()] = 
 def cancel(request_id: TargetId) -> Step:
     """Cancel a pending request."""
     return Step(cancel=allocator_pb2.CancelRequest(request_id=request_id))
+
+
+@_register_step("prioritize")
+def prioritize(
+    request_id: TargetId,
+    priority: Annotated[arguments.Priority, typer.Argument(case_sensitive=False)],
+) -> Step:
+    """Change the priority of a pending request."""
+    request = queue_pb2.PrioritizeRequest(request_id=request_id, priority=priority.message)
+    return Step(prioritize=request)
 
 
 @_register_step("reserve")

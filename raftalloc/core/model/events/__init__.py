@@ -91,6 +91,7 @@ from raftalloc.core.model.events.preemption import Preempting, Sought, Spared
 from raftalloc.core.model.events.queue import (
     Aged,
     PastReset,
+    Prioritized,
     Promised,
     PromiseDropped,
     Queued,
@@ -179,6 +180,7 @@ __all__ = [
     "NodeUnthrottled",
     "PastReset",
     "Preempting",
+    "Prioritized",
     "PromiseDropped",
     "Promised",
     "QueueSet",
@@ -315,6 +317,7 @@ Event = (
     | CapacityWaitEnded
     | SessionClosed
     | SpendingAdjusted
+    | Prioritized
 )
 
 

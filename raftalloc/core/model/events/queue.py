@@ -154,6 +154,25 @@ class WaitRenewed:
 
 
 @dataclass(frozen=True, slots=True)
+class Prioritized:
+    """A pending request's priority was changed.
+
+    Attributes:
+        request_id: The pending request.
+        priority: New priority class.
+        principal: The caller who changed it.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+    """
+
+    request_id: int
+    priority: int
+    principal: str
+    agent_id: str
+    workflow_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Aged:
     """A pending request's rank changed because of its wait.
 

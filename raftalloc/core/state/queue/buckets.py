@@ -188,6 +188,17 @@ class QueueBuckets:
         self.candidate[bucket.slot] = bucket.head
         return bucket
 
+    def insert(
+        self, queued: Queued, node_needs: dict[int, int], provider_needs: dict[int, int]
+    ) -> QueueBucket:
+        """Like `add`, but for a request that may be older than others in its bucket."""
+        bucket = self.add(queued, node_needs, provider_needs)
+        for request_id in work.counted(list(bucket.requests), 1):
+            if request_id > queued.request_id:
+                bucket.requests.move_to_end(request_id)
+        self.candidate[bucket.slot] = bucket.head
+        return bucket
+
     def remove(self, queued: Queued) -> QueueBucket | None:
         """Remove a request and return its bucket, or None if the bucket is now empty."""
         bucket = self.bucket_for(queued)

@@ -168,6 +168,23 @@ class Queue:
         self._index_head(self.requests[bucket.head])
         return bucket.head
 
+    def regroup(
+        self, queued: Queued, node_needs: dict[int, int], provider_needs: dict[int, int]
+    ) -> list[int]:
+        """Replace a request with one of another bucket. Return the heads of both buckets."""
+        pending = self.requests[queued.request_id]
+        old_bucket = self.buckets.remove(pending.queued)
+        self.buckets.update_shortest(pending.slot)
+        new_bucket = self.buckets.insert(queued, node_needs, provider_needs)
+        pending.queued = queued
+        pending.slot = new_bucket.slot
+        self._index_order(pending)
+        self.version += 1
+        head_ids = [bucket.head for bucket in (old_bucket, new_bucket) if bucket is not None]
+        for head_id in head_ids:
+            self._index_head(self.requests[head_id])
+        return head_ids
+
     def leased(self) -> list[PendingRequest]:
         """Return the requests that must be renewed while they wait."""
         return [

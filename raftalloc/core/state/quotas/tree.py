@@ -65,10 +65,11 @@ class Quotas:
         child_rows: The children of each quota that has any.
         used: The amounts allocated in each subtree.
         held: The amounts that open reservations in each subtree have not yet allocated.
-        specs: The specs that differ from the default. The next four attributes index them.
+        specs: The specs that differ from the default. The next five attributes index them.
         soft: The quotas whose violations are recorded instead of rejected.
         nominal_shares: The quotas whose nominal quota is a share of their parent's.
         burstable: The quotas that may exceed their limits for a time.
+        timed: The quotas with a default or a maximum duration.
         allocations_max: The limits on the number of allocations.
         bursts: The state of each burst that is running or recharging.
         adjustments: The rules that change limits and weights automatically. `limit` and `weights`
@@ -108,6 +109,7 @@ class Quotas:
         self.overruns: dict[int, int] = {}
         self.bursts: dict[int, QuotaBurst] = {}
         self.burstable: dict[int, None] = {}
+        self.timed: dict[int, None] = {}
         self.adjustments = Adjustments()
         self.needs_overrun_check = False
         self.version = 0
@@ -275,6 +277,8 @@ class Quotas:
         _set_or_remove(self.nominal_shares, row, None, present=spec.nominal_from_parent and row > 0)
         _set_or_remove(self.agent_usage.nested, row, None, present=spec.nested_agent_limits)
         _set_or_remove(self.burstable, row, None, present=spec.burst > 0)
+        has_durations = bool(spec.default_duration_ms or spec.max_duration_ms)
+        _set_or_remove(self.timed, row, None, present=has_durations)
         count_limit = spec.allocations_max
         _set_or_remove(
             self.allocations_max, row, count_limit, present=count_limit != NO_COUNT_LIMIT

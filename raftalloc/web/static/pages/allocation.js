@@ -2,7 +2,7 @@ import { h } from "../dom.js";
 import { duration, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
-import { allocationAction } from "../widgets/actions.js";
+import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { agentLink, demand, explanationView, job, nodeFilters, workflowLink } from "../widgets/requests.js";
 
@@ -24,7 +24,7 @@ export default {
     return {
       title: `${allocation.granted_ms ? "Allocation" : "Request"} ${id}`,
       badges: badge(allocation.state),
-      controls: allocationAction(allocation),
+      controls: [priorityAction(allocation), allocationAction(allocation)],
       content: h("div.grid", panel("Details", details(allocation)), panel(isWaiting ? "Explanation" : "Decision", loaded(explanation, explain))),
     };
   },

@@ -2,7 +2,7 @@ import { h } from "../dom.js";
 import { count, words } from "../format.js";
 import { url } from "../router.js";
 import { queryAt } from "../store.js";
-import { allocationAction } from "../widgets/actions.js";
+import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { filterBox } from "../widgets/inputs.js";
 import { allocationLink, badge, empty, loaded, muted, panel, quotaLink, stacked } from "../widgets/layout.js";
 import { RANGE_BASIS, agentLink, demand, estimatedStart, reasons, smallestChange, waited } from "../widgets/requests.js";
@@ -57,6 +57,6 @@ function queueTable(rows, explanations, estimates) {
     ["Why it waits", why, "wide causes"],
     ["Waited", ({ request }) => waited(request), "number"],
     ["Estimated start", ({ request }) => estimatedStart(estimates.data?.rows.find((row) => row.request.id === request.id)?.request.estimate), "number"],
-    ["", ({ request }) => allocationAction(request), "actions"],
+    ["", ({ request }) => [priorityAction(request), allocationAction(request)], "actions"],
   ]);
 }

@@ -5,7 +5,7 @@ import { count } from "../format.js";
 import { route } from "../router.js";
 import { query } from "../store.js";
 import { confirmAction } from "./dialog.js";
-import { field, textInput } from "./inputs.js";
+import { field, select, textInput } from "./inputs.js";
 import { resources } from "./layout.js";
 
 /** Returns the reason that the user cannot act, or an empty string. */
@@ -91,6 +91,21 @@ export function allocationAction(allocation) {
     action: isOwn ? "cancel" : "terminate",
     args: isOwn ? { request_id, agent_id } : { allocation_id: request_id, pending_only: true },
     done: () => `Request ${request_id} is cancelled.`,
+  });
+}
+
+/** Changes the priority of a pending request. */
+export function priorityAction({ request_id, agent_type, principal, priority, state }) {
+  if (state !== "WAITING") return "";
+  const isOwn = query("identity").data?.principal === principal;
+  const choices = ["LOW", "MEDIUM", "HIGH", "CRITICAL"].map((name) => [`PRIORITY_${name}`, name.toLowerCase()]);
+  return confirmButton("Priority", isOwn ? obstacle("allocate") : obstacle("terminate", { quota: agent_type }), {
+    title: `Change the priority of request ${request_id}?`,
+    body: field("Priority", select({ name: "priority", value: `PRIORITY_${priority}` }, choices), "The request keeps its ID and its age."),
+    verb: "Change priority",
+    action: "prioritize",
+    args: { request_id },
+    done: () => `The priority of request ${request_id} is changed.`,
   });
 }
 

@@ -71,6 +71,8 @@ function fields(name, kinds, values) {
       field("Enforcement", select({ name: "enforcement", value: values.enforcement }, ["strict", "soft"])),
       field("Allocations", input("allocations_max")),
       field("Allocations per agent", input("agent_allocations_max")),
+      field("Default duration", input("default_duration", { placeholder: "such as 1h" })),
+      field("Maximum duration", input("max_duration", { placeholder: "such as 4h" })),
     ),
   );
 }

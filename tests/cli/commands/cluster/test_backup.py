@@ -32,7 +32,10 @@ def backups(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("error", [Unavailable, Unauthenticated, Forbidden])
 @pytest.mark.parametrize("method", ["Status", "ExportRollups", "ReadState"])
-def test_refused_backup_deletes_nothing(fake_cluster, raftalloc, backups, method, error):
+def test_refused_backup_deletes_nothing(
+    fake_cluster, raftalloc, backups, monkeypatch, method, error
+):
+    monkeypatch.setattr("raftalloc.client.stubs.base.HISTORICAL_TIMEOUT_S", 0)
     fake_cluster.respond("RecordBackup", admin_pb2.RecordBackupResponse())
     fake_cluster.respond("ExportRollups", rollups_pb2.ExportRollupsResponse())
     for name in (method, "ReadBlocks"):

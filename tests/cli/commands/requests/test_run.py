@@ -199,6 +199,15 @@ class TestProcess:
             process.terminate()
             assert (process.stdout.read(), process.wait()) == ("", 128 + signal.SIGTERM)
 
+    def test_cancelled_waiter_says_so(self, start, manager):
+        with manager.acquire(cpu=4, agent_id="holder"):
+            process = start("cpu=4 --wait 1h", "true")
+            pending = manager.run(until_pending(manager.asynchronous, "cli"))
+            manager.terminate(pending.id, reason="not needed")
+            error = process.stderr.read()
+        assert f"request {pending.id} was cancelled" in error
+        assert "capacity" not in error
+
     def test_killed_waiter_leaves_the_queue(self, start, manager):
         with manager.acquire(cpu=4, agent_id="holder"):
             process = start("cpu=4 --wait 1h --lease 1s", "true")

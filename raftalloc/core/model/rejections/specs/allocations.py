@@ -95,9 +95,9 @@ SPECS: Final = (
     RejectionSpec(
         code=NOT_WAITING,
         category="FAILED_PRECONDITION",
-        meaning="The request cannot be cancelled because it is not pending.",
+        meaning="The request cannot be cancelled or changed because it is not pending.",
         message="request {subject} is not in the queue",
-        remedy="if it was granted, release its allocations instead",
+        remedy="to stop work that has started, release its allocations",
     ),
     RejectionSpec(
         code=AGENT_BUSY,

@@ -6,6 +6,7 @@ from typing import Final
 
 from raftalloc.core.model.rejections.codes import (
     BUDGET_EXCEEDED,
+    DURATION_EXCEEDED,
     HELD_FOR,
     QUOTA_CHANGED,
     QUOTA_CYCLE,
@@ -71,6 +72,20 @@ SPECS: Final = (
             Variant(
                 "agent_id.count",
                 "quota {subject} allows {limit} allocations per agent: {asked} requested, {used} active",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=DURATION_EXCEEDED,
+        category="FAILED_PRECONDITION",
+        meaning="The request or extension is longer than the quota's maximum duration.",
+        message="quota {subject} allows a duration of at most {limit_ms}: {asked_ms} requested",
+        remedy="request a shorter duration, or raise the limit with `raftalloc quota set --max-duration`",
+        variants=(
+            Variant(
+                "extension_ms",
+                "quota {subject} allows a duration of at most {limit_ms}: the extension would make it {asked_ms}",
+                "extend it by less, or save the work and request a new allocation",
             ),
         ),
     ),
