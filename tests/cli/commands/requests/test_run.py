@@ -199,12 +199,13 @@ class TestProcess:
             process.terminate()
             assert (process.stdout.read(), process.wait()) == ("", 128 + signal.SIGTERM)
 
-    def test_cancelled_waiter_says_so(self, start, manager):
+    def test_cancelled_waiter_says_so(self, start, manager, capfd):
         with manager.acquire(cpu=4, agent_id="holder"):
             process = start("cpu=4 --wait 1h", "true")
             pending = manager.run(until_pending(manager.asynchronous, "cli"))
             manager.terminate(pending.id, reason="not needed")
-            error = process.stderr.read()
+            process.wait()
+        error = capfd.readouterr().err
         assert f"request {pending.id} was cancelled" in error
         assert "capacity" not in error
 
