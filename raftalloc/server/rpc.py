@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum
+from inspect import isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.state.root import State
     from raftalloc.errors import Overloaded
+    from raftalloc.service.steps import Waker
 
 HOP: Final = "raftalloc-hop"
 """Request metadata: marks a forwarded call, which must not be forwarded again."""
@@ -127,6 +129,7 @@ class Call:
         scope: The part of the cluster that the response may reveal.
         delay_seconds: How long a background call may wait for others.
         refusal: Set for a retry that a limit has refused. Only stored outcomes may answer it.
+        waker: Resumes the call. It is set once the intake loop has started the call.
     """
 
     principal: str = DEFAULT_PRINCIPAL
@@ -144,6 +147,7 @@ class Call:
     scope: Scope = CLUSTER_WIDE
     delay_seconds: float = 0
     refusal: Overloaded | None = None
+    waker: Waker = field(init=False, repr=False, compare=False)
 
     def view(self, state: State) -> TenantView | None:
         """Return the caller's view of a state, or None if it may see everything."""
@@ -160,7 +164,9 @@ class Rpc:
         supports_history: Whether the request can select a historical state, which any replica can
             serve.
         is_batch: Whether the request holds serialized requests, which its servicer decodes.
-        handler: Takes (request, Call). A coroutine function, or an async generator for a stream.
+        is_frequent: Whether the intake loop runs the method, as it does if the handler is a generator.
+        handler: Takes (request, Call). A coroutine function, a generator of `Steps`, or an async
+            generator for a stream.
     """
 
     path: str
@@ -179,6 +185,7 @@ class Rpc:
     server_streams: bool
     supports_history: bool
     is_batch: bool
+    is_frequent: bool
     handler: Callable[[Any, Call], Any]
 
 
@@ -225,6 +232,7 @@ def build_historical_rpc_table(servicers: Mapping[str, object]) -> dict[str, Rpc
 
 def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object) -> Rpc:
     policy = _read_policy(method)
+    handler = getattr(servicer, method.name)
     return Rpc(
         path=f"/{service.full_name}/{method.name}",
         name=f"{service.name}/{method.name}",
@@ -243,7 +251,8 @@ def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: o
         server_streams=method.server_streaming,
         supports_history=_supports_history(method),
         is_batch=method.input_type.full_name in _UNPARSED,
-        handler=getattr(servicer, method.name),
+        is_frequent=isgeneratorfunction(handler),
+        handler=handler,
     )
 
 

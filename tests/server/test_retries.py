@@ -32,7 +32,7 @@ LIMITS = ["disk", "queue", "calls", "rate", "admission"]
 CALLER = {"name": "llm", "agent_id": "a"}
 
 
-def refuse(*_):
+def refuse(*_, **__):
     raise Overloaded("refused")
 
 
@@ -50,7 +50,7 @@ def refusing(monkeypatch):
             elif name == "rate":
                 patch.setattr(Authorizer, "_take_call", refuse)
             elif name == "admission":
-                patch.setattr(Admission, "run", refuse)
+                patch.setattr(Admission, "enter", refuse)
             else:
                 shares = backlog.QUEUE_SHARES if name == "queue" else interceptors.CALL_SHARES
                 for rank in shares:
@@ -264,5 +264,28 @@ def test_follower_does_not_forward_a_stream_batch_behind_a_shed_one(tmp_path, ru
                     rows(2).SerializeToString(),
                     behind_shed,
                 )
+
+    run(scenario())
+
+
+def test_stream_accepts_new_work_again_once_its_refused_retry_is_answered(tmp_path, run, refusing):
+    async def scenario():
+        keys = asyncio.Queue()
+
+        async def requests():
+            while key := await keys.get():
+                yield keyed(key)
+
+        async with embedded_transport(tmp_path) as transport:
+            await register(transport)
+            await call_rpc(transport, "Allocator/Allocate", keyed("old"))
+            path = f"/{PACKAGE}.Allocator/AllocateStream"
+            responses = transport.duplex(path, requests(), pb.AllocateResponse)
+            with refusing("calls"):
+                keys.put_nowait("old")
+                assert (await anext(responses)).replayed
+            keys.put_nowait("new")
+            keys.put_nowait("")
+            assert [each.replayed async for each in responses] == [False]
 
     run(scenario())

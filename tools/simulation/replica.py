@@ -1,4 +1,4 @@
-"""A simulated replica: the production engine, proposer, ticker and Raft on simulated ports."""
+"""A simulated replica: the production intake loop, engine, proposer, ticker and Raft on simulated ports."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from raftalloc.raft.membership import voter_ids
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
 from raftalloc.security.keyring import Keyring
+from raftalloc.server.servicers.writer import Writer
+from raftalloc.server.transport.admission import Admission
+from raftalloc.server.transport.intake import Intake
 from raftalloc.service.fsm.clock import ClusterClock
+from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.snapshotter import Pacing
 from raftalloc.service.leader.bulk_turns import BulkTurns
@@ -53,6 +57,7 @@ PACE = Pacing(inline_rows_max=150, slice_seconds=2e-5, pause_seconds=0.002)
 WORK_BUDGET = 500
 WORK_SECONDS = 0.001
 """Many entries pause, so messages, snapshots and crashes arrive while one is half applied."""
+ADMISSION_WINDOW = 1
 UNAPPLIED_ENTRIES_MAX = 8
 """A small limit, so that a briefly slow store exerts backpressure on replication."""
 
@@ -122,6 +127,16 @@ class SimStore(MemoryStore):
             del self._blocks[index]
         for key, indices in self._keys.items():
             self._keys[key] = [index for index in indices if index not in lost]
+
+
+class NarrowAdmission(Admission):
+    """A window that a few callers fill, and that does not depend on measured CPU time."""
+
+    def __init__(self, clock: ReplicaClock) -> None:
+        super().__init__(clock, CommandCost(), on_shed=lambda _rank: None)
+
+    def _window(self) -> float:
+        return ADMISSION_WINDOW
 
 
 class ObservedReplica(Replica):
@@ -220,6 +235,8 @@ class ReplicaProcess:
             batch_bytes=min(BATCH_BYTES_MAX, plan.entry_bytes_max * 2 // 3),
             initial_rules=RULES_VERSION,
         )
+        self.writer = Writer(self.proposer, self.engine)
+        self.intake = Intake(gate=gate, clock=host.clock, admission=NarrowAdmission(host.clock))
         self.room = WaitingRoom(
             engine=self.engine,
             consensus=self.raft,

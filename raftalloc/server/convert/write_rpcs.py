@@ -145,7 +145,6 @@ _ROWS: Final = (
         node_assignments.replace_victims_response,
     ),
     WriteRpc(queue_pb2.PrioritizeRequest, requests.parse_prioritize),
-    WriteRpc(allocator_pb2.RenewWaitRequest, requests.parse_renew_wait),
     WriteRpc(allocator_pb2.CancelRequest, requests.parse_cancel, _cancel_response),
     WriteRpc(reservations_pb2.CancelReservationRequest, reservations.parse_cancel),
     WriteRpc(

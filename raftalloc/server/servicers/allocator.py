@@ -55,8 +55,10 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.servicers.notices import NoticesServicer
     from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.proposer import ProposalResult
     from raftalloc.service.reads.estimates import Estimator
     from raftalloc.service.reads.history import HistoryQueries
+    from raftalloc.service.steps import Steps
 
 _OVERTAKERS_KNOWN_MS: Final = 10_000
 """How long after a request's withdrawal the live allocations still show what overtook it."""
@@ -119,26 +121,27 @@ class AllocatorServicer:
         outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
         return allocator_pb2.CloseSessionResponse(closed=outcome.count > 0, index=outcome.index)
 
-    async def Allocate(
+    def Allocate(
         self, request: allocator_pb2.AllocateRequest, call: Call
-    ) -> allocator_pb2.AllocateResponse:
+    ) -> Steps[allocator_pb2.AllocateResponse]:
         """Grant, queue or reject one request."""
         envelope = self._request_cache(call).parse_envelope(request, call.principal)
-        result = await self._writer.submit([envelope], call)
+        result = yield from self._writer.commit(envelope, call)
         response = allocate_response(self._engine.state, envelope, result, 0)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
             session = envelope.origin.session
             response.follow_id = self._notices.follow_grant(call.principal, session, granted[0].id)
         return response
 
-    async def Release(
+    def Release(
         self, request: allocator_pb2.ReleaseRequest, call: Call
-    ) -> allocator_pb2.ReleaseResponse:
+    ) -> Steps[allocator_pb2.ReleaseResponse]:
         command = requests.parse_release(request)
         idempotency = request.idempotency
         if self._notices is not None:
             self._notices.unfollow(call.principal, idempotency.session, request.allocation_id)
-        outcome = await self._writer.execute(command, idempotency, call)
+        envelope = self._writer.build_envelope(command, idempotency, call)
+        outcome = yield from self._writer.commit_or_raise(envelope, call)
         ended = views.tombstone(self._engine.state, request.allocation_id)
         replacement = ended.replacement if ended is not None else 0
         return allocator_pb2.ReleaseResponse(index=outcome.index, replacement_id=replacement)
@@ -179,15 +182,27 @@ class AllocatorServicer:
         """Fill the RPC table's slot. The dispatcher splits the stream into unary calls."""
         raise AssertionError("AllocateStream must be handled by the dispatcher")
 
-    async def Renew(
+    def Renew(
         self, request: allocator_pb2.RenewRequest, call: Call
-    ) -> allocator_pb2.RenewResponse:
+    ) -> Steps[allocator_pb2.RenewResponse]:
         """Extend a lease."""
         envelope = self._writer.build_envelope(
             requests.parse_renew(request), request.idempotency, call
         )
-        allocation, index = await self._submit_update(envelope, request.allocation_id, call)
-        return allocator_pb2.RenewResponse(allocation=allocation, index=index)
+        result = yield from self._writer.commit(envelope, call)
+        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
+        allocation = _updated(result) or (yield partial(self._lookup, request.allocation_id))
+        return allocator_pb2.RenewResponse(allocation=allocation, index=outcome.index)
+
+    def RenewWait(
+        self, request: allocator_pb2.RenewWaitRequest, call: Call
+    ) -> Steps[allocator_pb2.RenewWaitResponse]:
+        """Extend the lease of a pending request."""
+        envelope = self._writer.build_envelope(
+            requests.parse_renew_wait(request), request.idempotency, call
+        )
+        outcome = yield from self._writer.commit_or_raise(envelope, call)
+        return allocator_pb2.RenewWaitResponse(index=outcome.index)
 
     async def Resize(
         self, request: allocator_pb2.ResizeRequest, call: Call
@@ -195,8 +210,10 @@ class AllocatorServicer:
         envelope = self._writer.build_envelope(
             requests.parse_resize(request), request.idempotency, call
         )
-        allocation, index = await self._submit_update(envelope, request.allocation_id, call)
-        return allocator_pb2.ResizeResponse(allocation=allocation, index=index)
+        result = await self._writer.submit([envelope], call)
+        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
+        allocation = _updated(result) or await self._lookup(request.allocation_id)
+        return allocator_pb2.ResizeResponse(allocation=allocation, index=outcome.index)
 
     async def Migrate(
         self, request: allocator_pb2.MigrateRequest, call: Call
@@ -279,17 +296,6 @@ class AllocatorServicer:
         if not view.sees_owner(owner):
             raise rejection_to_error(await self._queries.reject_unknown_id(field, subject_id))
 
-    async def _submit_update(
-        self, envelope: CommandEnvelope, subject_id: int, call: Call
-    ) -> tuple[types_pb2.Allocation, int]:
-        """Submit a command and return the updated allocation and the decision's log index."""
-        result = await self._writer.submit([envelope], call)
-        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
-        if result.granted[0]:
-            return responses.allocation_to_proto(result.granted[0][0]), outcome.index
-        # This is a retry, and the allocation has ended since the first attempt.
-        return await self._lookup(subject_id), outcome.index
-
     async def _explain_decided_request(
         self, subject_id: int, call: Call
     ) -> allocator_pb2.ExplainResponse:
@@ -352,6 +358,12 @@ class AllocatorServicer:
             blockers = overtaking_blockers(state, withdrawn, found.ended_ms)
             message.overtaken = "; ".join(blocker.message for blocker in blockers)
         return message
+
+
+def _updated(result: ProposalResult) -> types_pb2.Allocation | None:
+    """Return the allocation that a command changed, or None for a retry after it has ended."""
+    allocations = result.granted[0]
+    return responses.allocation_to_proto(allocations[0]) if allocations else None
 
 
 def get_many(

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.steps import Steps
     from raftalloc.service.watch.changes import Listener
 
 WAIT_MS_MAX: Final = 1_800_000
@@ -48,9 +49,9 @@ class NoticesServicer:
         self._read_barrier = read_barrier
         self._by_session: dict[tuple[str, int], _Follow] = {}
 
-    async def Follow(
+    def Follow(
         self, request: notices_pb2.FollowRequest, call: Call
-    ) -> notices_pb2.FollowResponse:
+    ) -> Steps[notices_pb2.FollowResponse]:
         validation.max_items("held", request.held, FOLLOWED_IDS_MAX)
         validation.max_items("sessions", request.sessions, FOLLOWED_SESSIONS_MAX)
         seconds = _parse_wait(request.wait_ms)
@@ -59,33 +60,32 @@ class NoticesServicer:
             for each in work.counted(sorted(request.held), 3)
         }
         if not seconds or self._find_changed(held, call):
-            await self._read_barrier()  # A deposed leader may know less than the caller.
+            yield self._read_barrier  # A deposed leader may know less than the caller.
             return self._describe_changes(held, call, were_visible=call.scope.is_cluster_wide)
         keys = [(call.principal, each) for each in request.sessions] if request.follow_id else []
-        with self._changes.listen(held, seconds) as listener:
+        with self._changes.listen(held, seconds, call.waker) as listener:
             follow = _Follow(request.follow_id, call, held, listener)
             self._by_session.update(dict.fromkeys(keys, follow))
             try:
-                await listener.wait()
+                yield None
             finally:
                 for key in keys:
                     if self._by_session.get(key) is follow:
                         del self._by_session[key]
         return self._describe_changes(held, call, were_visible=True)
 
-    async def WaitForGrant(
+    def WaitForGrant(
         self, request: notices_pb2.WaitForGrantRequest, call: Call
-    ) -> notices_pb2.WaitForGrantResponse:
+    ) -> Steps[notices_pb2.WaitForGrantResponse]:
         request_id = validation.required_id("request_id", request.request_id)
         seconds = _parse_wait(request.wait_ms)
         if not seconds or not self._is_pending(request_id, call):
-            await self._read_barrier()  # A deposed leader may not know the request.
-        with self._changes.listen([request_id], seconds) as listener:
-            has_time = seconds > 0
+            yield self._read_barrier  # A deposed leader may not know the request.
+        with self._changes.listen([request_id], seconds, call.waker) as listener:
             while self._is_pending(request_id, call):
-                if not has_time:
+                if listener.has_expired or not seconds:
                     return notices_pb2.WaitForGrantResponse(pending=True, index=self._engine.index)
-                has_time = await listener.wait()
+                yield None
         state = self._engine.state
         rows = views.live_rows(
             state, request_id=request_id, limit=validation.PAGE_MAX + 1, view=call.view(state)

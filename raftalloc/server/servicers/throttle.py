@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +35,7 @@ from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import throttle_requests as requests
 from raftalloc.server.convert import throttle_responses as responses
 from raftalloc.server.status import rejection_to_error
+from raftalloc.service.leader.slots import Slots
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.waiting_room import WaitingRoom
+    from raftalloc.service.steps import Steps
 
 # An attempt takes about 1 ms if the line of waiters is full. An entry must stay under 100 ms.
 TOKEN_REQUESTS_MAX: Final = 32
@@ -141,7 +142,7 @@ class ThrottleServicer(ThrottleReads):
         self._clock = clock
         self._rng = rng
         self._room = room
-        self._token_requests = asyncio.Semaphore(TOKEN_REQUESTS_MAX)
+        self._token_requests = Slots(TOKEN_REQUESTS_MAX)
         self._acquires = {priority: asyncio.Semaphore(ACQUIRES_MAX) for priority in PRIORITIES}
         writer.add_handlers(self, "Throttle")
 
@@ -156,7 +157,7 @@ class ThrottleServicer(ThrottleReads):
         outcome = await self._writer.execute(command, request.idempotency, call)
         return pb.ResumeProviderResponse(index=outcome.index)
 
-    async def Draw(self, request: pb.DrawRequest, call: Call) -> pb.DrawResponse:
+    def Draw(self, request: pb.DrawRequest, call: Call) -> Steps[pb.DrawResponse]:
         command = self._fit_rules(requests.parse_draw(request))
         command = replace(command, caller=self._match(command.caller, request.caller, call))
         state = self._engine.state
@@ -172,8 +173,13 @@ class ThrottleServicer(ThrottleReads):
             return responses.draw_response(state, repeated, self._engine.index)
         # A report that waits for an entry does not look at the line, and must not hold up grants.
         is_background = call.delay_seconds and not (command.need or command.want)
-        async with nullcontext() if is_background else self._token_requests:
-            outcome = await self._writer.execute(command, _NO_KEY, call)
+        envelope = self._writer.build_envelope(command, _NO_KEY, call)
+        try:
+            if not (is_background or self._token_requests.enter(call.waker)):
+                yield None
+            outcome = yield from self._writer.commit_or_raise(envelope, call)
+        finally:
+            self._token_requests.leave(call.waker)
         state = self._engine.state
         name = provider_name(state, command.caller, command.holder)
         record = state.throttle.provider(name).holders.get(command.holder)
@@ -195,11 +201,10 @@ class ThrottleServicer(ThrottleReads):
             billing=command.billing,
         )
 
-    async def AwaitTurn(self, request: pb.AwaitTurnRequest, call: Call) -> pb.AwaitTurnResponse:
+    def AwaitTurn(self, request: pb.AwaitTurnRequest, call: Call) -> Steps[pb.AwaitTurnResponse]:
         sleeper, wait_ms = requests.parse_await_turn(request)
-        return pb.AwaitTurnResponse(
-            ready=await self._room.wait(sleeper, call.principal, wait_ms / 1000)
-        )
+        ready = yield from self._room.poll(sleeper, call.principal, wait_ms / 1000, call.waker)
+        return pb.AwaitTurnResponse(ready=ready)
 
     async def Acquire(self, request: pb.AcquireRequest, call: Call) -> pb.AcquireResponse:
         """Request a permit, and retry on the caller's behalf for up to `wait_ms`.
@@ -228,7 +233,7 @@ class ThrottleServicer(ThrottleReads):
                 command, caller=Caller(command.name, "", call.scope.quotas[0], MEDIUM)
             )
         command = self._fit_rules(command)
-        async with self._token_requests:
+        async with self._token_requests.hold():
             outcome = await self._writer.execute(command, _NO_KEY, call)
         return pb.SettleResponse(settled=bool(outcome.count), index=outcome.index)
 

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import Proposer
+    from raftalloc.service.steps import Steps
 
 
 class Writer:
@@ -184,13 +185,41 @@ class Writer:
             result = await self._proposer.submit(
                 envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
             )
+        self._set_trailers(call, result)
+        if len(envelopes) > URGENT_COMMANDS_MAX:
+            await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
+        return result
+
+    def commit(self, envelope: CommandEnvelope, call: Call) -> Steps[ProposalResult]:
+        """Submit one command from the intake loop, and return its outcome. Raises Forbidden."""
+        self.check(call, envelope.command)
+        envelopes: Sequence[CommandEnvelope] = (envelope,)
+        current = self._engine.state.rules_version
+        if current < RULES_VERSION and (version := required_rules(envelope.command)) > current:
+            yield partial(self.require_rules, version)
+        if not self._engine.state.rules.acknowledged_outcomes:
+            envelopes = _without_acknowledgements(envelopes)
+        if call.refusal is not None:
+            result = self._replay(envelopes, call.refusal)
+        else:
+            self._check_space(envelopes)
+            stream = str(call.metadata.get(STREAM, ""))
+            result = yield from self._proposer.commit(
+                envelopes, call.waker, stream=stream, delay=call.delay_seconds
+            )
+        self._set_trailers(call, result)
+        return result
+
+    def commit_or_raise(self, envelope: CommandEnvelope, call: Call) -> Steps[Outcome]:
+        """Like `commit`, but raise Rejected for a rejection."""
+        result = yield from self.commit(envelope, call)
+        return self.raise_if_rejected(envelope, result.outcomes[0])
+
+    def _set_trailers(self, call: Call, result: ProposalResult) -> None:
         call.trailing[INDEX] = str(result.index)
         if (rules_version := self._engine.state.rules_version) >= RULES_4:
             # Every replica now accepts acknowledgements and `CloseSession`, so clients may send them.
             call.trailing[RULES] = str(rules_version)
-        if len(envelopes) > URGENT_COMMANDS_MAX:
-            await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
-        return result
 
     def _check_space(self, envelopes: Sequence[CommandEnvelope]) -> None:
         """Raise Overloaded for new work while disk space is low."""

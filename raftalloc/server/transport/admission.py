@@ -1,9 +1,8 @@
 """Admit small writes by priority, so that a saturated leader stays responsive.
 
-The event loop serves the calls that it has started in no useful order, so every call is as slow as
-the work in progress is large. Only a window of writes is therefore in progress at a time: about as many
-as the state machine decides in `WINDOW_SECONDS`. The rest wait here by rank, at no cost, while urgent
-calls and renewals go straight through.
+Every call is as slow as the work in progress is large. Only a window of writes is therefore in progress at a
+time: about as many as the state machine decides in `WINDOW_SECONDS`. They form two log entries, one in flight
+and one being gathered. The rest wait here by rank, at no cost, while urgent calls and renewals go straight through.
 
 The window alone would leave the leader idle when its disk or its followers are slow. A timer therefore
 admits a further call whenever it fires on time, which shows that the loop had little else to do.
@@ -25,14 +24,17 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import Clock
     from raftalloc.service.fsm.command_cost import CommandCost
+    from raftalloc.service.steps import Waker
 
 Result = TypeVar("Result")
 
-WINDOW_SECONDS: Final = 0.025
-ACTIVE_MIN: Final = 8
+WINDOW_SECONDS: Final = 0.05
+ACTIVE_MIN: Final = 32
 """A smaller window would spend too much on the fixed cost of log entries."""
-ACTIVE_MAX: Final = 32
+ACTIVE_MAX: Final = 256
 """Bounds the time spent on parsing and replies, however cheap the decisions are."""
+TASKS_MAX: Final = 32
+"""A call outside the intake loop costs more, so this many fill any window."""
 BURST_WINDOWS: Final = 2
 """Calls begin to wait only beyond this many windows. A short queue would just split log entries."""
 EXTRA_CALL_SECONDS: Final = 0.001
@@ -50,47 +52,53 @@ class Admission:
         self._clock = clock
         self._cost = cost
         self._on_shed = on_shed
-        self._active = 0
-        self._lanes: dict[int, OrderedDict[asyncio.Future[None], None]] = {
+        self._active: dict[Waker, int] = {}
+        """The weight of each admitted call."""
+        self._load = 0
+        self._lanes: dict[int, OrderedDict[Waker, bool]] = {
             rank: OrderedDict() for rank in sorted(RANK_NAMES, reverse=True)
         }
+        """The waiting calls, and whether each has a task."""
         self._has_timer = False
+
+    def enter(self, waker: Waker, rank: int, *, has_task: bool = False) -> bool:
+        """Admit a call, or return False and resume it in its turn. Always call `leave`."""
+        if not any(self._lanes.values()) and self._load < BURST_WINDOWS * self._window():
+            self._activate(waker, has_task)
+            return True
+        self._lanes[rank][waker] = has_task
+        if not self._has_timer:
+            self._start_timer()
+        return False
+
+    def leave(self, waker: Waker, rank: int) -> None:
+        """Free a call's part of the window, or its place in the lane."""
+        self._lanes[rank].pop(waker, None)
+        self._load -= self._active.pop(waker, 0)
+        while self._load < self._window() and self._admit_next():
+            pass
 
     async def run(
         self, rank: int, timeout_seconds: float, start: Callable[[], Awaitable[Result]]
     ) -> Result:
         """Await a call in its turn. Raises Overloaded if new work would start too late."""
-        windows = 1 if any(self._lanes.values()) else BURST_WINDOWS
-        if self._active < windows * self._window():
-            self._active += 1
-        else:
-            await self._wait(rank, timeout_seconds * WAIT_SHARE)
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
+            if not self.enter(turn, rank, has_task=True):
+                await self._wait(turn, rank, timeout_seconds * WAIT_SHARE)
             return await start()
         finally:
-            self._leave()
+            self.leave(turn, rank)
 
-    def _window(self) -> float:
-        window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)
-        return min(window, ACTIVE_MAX)
-
-    async def _wait(self, rank: int, seconds: float) -> None:
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._lanes[rank][turn] = None
-        if not self._has_timer:
-            self._start_timer()
+    async def _wait(self, turn: asyncio.Future[None], rank: int, seconds: float) -> None:
         try:
             async with asyncio.timeout(None if rank == ESSENTIAL else seconds):
                 await turn
-        except (asyncio.CancelledError, TimeoutError) as error:
-            self._lanes[rank].pop(turn, None)
-            if not turn.cancelled():  # It was admitted in the same iteration.
-                self._leave()
-            if isinstance(error, TimeoutError):
-                raise self._shed(rank, seconds) from None
-            raise
+        except TimeoutError:
+            raise self.shed(rank, seconds) from None
 
-    def _shed(self, rank: int, seconds: float) -> Overloaded:
+    def shed(self, rank: int, seconds: float) -> Overloaded:
+        """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
@@ -98,10 +106,14 @@ class Admission:
             retry_after=RETRY_AFTER_SECONDS,
         )
 
-    def _leave(self) -> None:
-        self._active -= 1
-        while self._active < self._window() and self._admit_next():
-            pass
+    def _window(self) -> float:
+        window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)
+        return min(window, ACTIVE_MAX)
+
+    def _activate(self, waker: Waker, has_task: bool) -> None:
+        weight = max(round(self._window() / TASKS_MAX), 1) if has_task else 1
+        self._active[waker] = weight
+        self._load += weight
 
     def _start_timer(self) -> None:
         self._has_timer = True
@@ -119,9 +131,9 @@ class Admission:
         """Start the most urgent call, and return whether there was one."""
         for lane in self._lanes.values():
             while lane:
-                turn, _ = lane.popitem(last=False)
-                if not turn.cancelled():
-                    turn.set_result(None)
-                    self._active += 1
+                waker, has_task = lane.popitem(last=False)
+                if not waker.done():
+                    self._activate(waker, has_task)
+                    waker.set_result(None)
                     return True
         return False

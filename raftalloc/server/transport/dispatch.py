@@ -3,6 +3,8 @@
 interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> admission ->
 gate -> authorize -> reject unknown fields -> servicer -> redact
 
+For frequent calls, the intake loop takes the place of the gate, and runs the same stages in batches.
+
 Early in a failover, a replica holds the calls that need a leader instead of failing them, which
 spares clients a backoff. A stale state must not cause a final error, so a replica catches up before
 it denies a call. If it cannot, the client tries another.
@@ -47,7 +49,6 @@ from raftalloc.server.rpc import (
     parse_request,
 )
 from raftalloc.server.status import LEADER
-from raftalloc.server.transport.admission import ACTIVE_MAX, Admission
 from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 from raftalloc.server.transport.turnstile import Turnstile
@@ -60,17 +61,20 @@ if TYPE_CHECKING:
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.retries import RetryDetector
     from raftalloc.server.servicers.historical import HistoricalReads
+    from raftalloc.server.transport.admission import Admission
     from raftalloc.server.transport.forward import Forwarder
+    from raftalloc.server.transport.intake import Intake, OnDone, Ticket
     from raftalloc.server.transport.interceptors import CallInterceptor
     from raftalloc.server.transport.long_polls import LongPolls
     from raftalloc.service.fsm.gate import Gate
     from raftalloc.service.leader.bulk_turns import BulkTurns
+    from raftalloc.service.steps import Steps
 
 Response = TypeVar("Response")
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
-MESSAGES_PER_ITERATION: Final = 2 * ACTIVE_MAX
+MESSAGES_PER_ITERATION: Final = 128
 """Reading must outpace `Admission`. Otherwise calls queue in arrival order, before their priority is known."""
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
@@ -104,6 +108,7 @@ class Dispatcher:
         retries: RetryDetector,
         auditor: CallAuditor,
         admission: Admission,
+        intake: Intake,
         bulk_turns: BulkTurns,
         long_polls: LongPolls,
         closed_reason: Callable[[], str] = str,
@@ -119,6 +124,7 @@ class Dispatcher:
         self._retries = retries
         self._auditor = auditor
         self._admission = admission
+        self._intake = intake
         self.bulk_turns = bulk_turns
         self.long_polls = long_polls
         self.turnstile = Turnstile()
@@ -134,6 +140,28 @@ class Dispatcher:
     def record_denial(self, rpc: Rpc, call: Call, error: Exception) -> None:
         """Record a call that the transport denied without dispatching it."""
         self._auditor.record_denial(rpc, call, error)
+
+    def try_start(self, rpc: Rpc, data: bytes, call: Call, on_done: OnDone) -> Ticket | None:
+        """Start a small frequent call on the leader, without a task. Return None for any other.
+
+        `on_done` gets the serialized response or the error. After Overloaded, set `call.refusal` and
+        continue with `unary`, because the call may be a retry.
+        """
+        if not (rpc.is_frequent and self._leadership.is_active_leader):
+            return None
+        if len(data) > BULK_BYTES_MIN:
+            return None
+        steps = self._receive(rpc, data, call)
+        return self._intake.start(steps, call, on_done, is_poll=rpc.long_poll)
+
+    def _receive(self, rpc: Rpc, data: bytes, call: Call) -> Steps[bytes]:
+        with self._interceptor.track(rpc, call, partial(_rank_call, rpc, data), len(data)):
+            self._check_serving(rpc)
+            request = parse_request(rpc, data)
+            rank = _rank_for_admission(rpc, request, len(data), call)
+            steps = self._serve_frequent(rpc, request, call)
+            response = yield from self._intake.in_turn(steps, call, rank)
+            return response.SerializeToString()
 
     async def unary(
         self,
@@ -229,15 +257,23 @@ class Dispatcher:
         """Run each AllocateStream message as an Allocate or Apply call, responding in order."""
         metadata = {**call.metadata, STREAM: self._interceptor.new_id()}
         shed: Overloaded | None = None
+        unanswered = 0
+        """The refused messages that have not proved to be retries."""
 
         def on_refusal(error: Overloaded) -> None:
-            nonlocal shed
+            nonlocal shed, unanswered
             shed = error
+            unanswered += 1
 
         async def handle(part: _StreamCall) -> bytes:
+            nonlocal unanswered
             # A later message must not be applied before the one shed.
-            subcall = replace(call, metadata=metadata, timeout_seconds=None, refusal=shed)
+            refusal = shed if unanswered else None
+            unanswered += refusal is not None
+            subcall = replace(call, metadata=metadata, timeout_seconds=None, refusal=refusal)
             encoded = await self.unary(part.rpc, part.data, subcall, on_refusal=on_refusal)
+            if subcall.refusal is not None and not _has_shed_rows(part.rpc, encoded):
+                unanswered -= 1
             if part.rpc.path == _ALLOCATE:
                 return encoded
             return bytes(unparsed.StreamedResponse(columns=[encoded]).SerializeToString())
@@ -288,21 +324,31 @@ class Dispatcher:
             forward = partial(self.forwarder.unary, leader, rpc, data, call)
             if not rpc.long_poll:
                 return await forward()
-            encoded = await self.long_polls.run(forward)
+            encoded = await self.long_polls.forward(forward)
             await self._authorizer.check_forwardable(call)  # The certificate may have expired.
             return encoded
         if request is None:
             request = parse_request(rpc, data)
-        handle = partial(self._handle_locally, rpc, request, call)
         rank = _rank_for_admission(rpc, request, len(data), call)
-        if rank is None:
-            response = await handle()
-        else:
-            assert call.timeout_seconds is not None, "the interceptor sets a timeout"
-            response = await self._admission.run(rank, call.timeout_seconds, handle)
+        response = await self._handle_locally(rpc, request, call, rank)
         return response.SerializeToString()
 
-    async def _handle_locally(self, rpc: Rpc, request: Message, call: Call) -> Message:
+    async def _handle_locally(
+        self, rpc: Rpc, request: Message, call: Call, rank: int | None = None
+    ) -> Message:
+        """Handle a call on behalf of a task. With a `rank`, wait for admission."""
+        if rpc.is_frequent:
+            steps = self._serve_frequent(rpc, request, call)
+            if STREAM in call.metadata:  # The gate orders it among the stream's batches.
+                return await self._gate.run(partial(self._intake.run, steps, call, at_once=True))
+            return await self._intake.run(steps, call, rank, is_poll=rpc.long_poll)
+        handle = partial(self._handle_in_gate, rpc, request, call)
+        if rank is None:
+            return await handle()
+        assert call.timeout_seconds is not None, "the interceptor sets a timeout"
+        return await self._admission.run(rank, call.timeout_seconds, handle)
+
+    async def _handle_in_gate(self, rpc: Rpc, request: Message, call: Call) -> Message:
         self._check_serving(rpc)
         try:
             if self._historical.is_historical(rpc, request):
@@ -329,8 +375,6 @@ class Dispatcher:
         handler = partial(self._historical.handle, rpc) if is_historical else rpc.handler
         if rpc.audit in RECORDED_CLASSES:
             handler = partial(self._auditor.serve, rpc, handler)
-        elif rpc.long_poll:
-            handler = partial(self._serve_long_poll, rpc)
         try:
             response: Message = await handler(request, call)
         except Rejected as error:
@@ -342,13 +386,39 @@ class Dispatcher:
         self._authorizer.redact(call, response)
         return response
 
-    async def _serve_long_poll(self, rpc: Rpc, request: Message, call: Call) -> Message:
+    def _serve_frequent(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
+        """Authorize a call, run its handler and redact the result. Runs in the intake loop."""
+        self._check_serving(rpc)
+        try:
+            try:
+                self._authorizer.admit(rpc, call)
+            except (Unauthenticated, Forbidden):
+                yield partial(self._admit, rpc, call)
+            reject_unknown_fields(request)
+            try:
+                handler = partial(self._serve_long_poll, rpc) if rpc.long_poll else rpc.handler
+                response: Message = yield from handler(request, call)
+            except Rejected as error:
+                raise self._authorizer.redact_error(call, error) from None
+            except Forbidden:
+                yield self._leadership.read_barrier  # A deposed leader may lack a wider binding.
+                raise
+        except NotLeader as error:
+            raise NotLeader(self._leadership.member_address(error.leader)) from error
+        finally:
+            call.trailing[LEADER] = self._leadership.leader_address
+        self._authorizer.redact(call, response)
+        return response
+
+    def _serve_long_poll(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
         """Run a call that waits, and authorize it again before it reveals anything."""
         if not self._leadership.is_active_leader:  # It was deposed since the call was routed.
             raise self._leadership.no_leader_error()
-        with self._authorizer.open_stream(call.principal, "long polls"):
-            response: Message = await self.long_polls.run(partial(rpc.handler, request, call))
-        await self.turnstile.wait()
+        with (
+            self._authorizer.open_stream(call.principal, "long polls"),
+            self.long_polls.track(call.waker.set_exception),
+        ):
+            response: Message = yield from rpc.handler(request, call)
         self._authorizer.reauthorize(rpc, call)
         return response
 
@@ -457,6 +527,13 @@ def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> in
         return ESSENTIAL
     rank = rank_unparsed(request)
     return rank if rank < CRITICAL else None
+
+
+def _has_shed_rows(rpc: Rpc, response: bytes) -> bool:
+    if rpc.path != _APPLY:
+        return False
+    others = allocator_pb2.ApplyResponse.FromString(response).others
+    return any(each.failure.error == Overloaded.__name__ for each in others)
 
 
 async def _without_unknown_fields(requests: AsyncIterator[Message]) -> AsyncIterator[Message]:

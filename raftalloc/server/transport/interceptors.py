@@ -8,7 +8,7 @@ replica, because servicers never modify state. An exception in `apply` does stop
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
@@ -21,7 +21,7 @@ from raftalloc.service.reads.past_states import QUERY_SECONDS_MAX as PAST_SECOND
 from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 
     from raftalloc.ports import Clock, Rng
     from raftalloc.server.rpc import Call, Rpc
@@ -76,6 +76,15 @@ class CallInterceptor:
         request_bytes: int = 0,
     ) -> Response:
         """Run `work` within the call's deadline. `get_rank` is called only under load."""
+        with self.track(rpc, call, get_rank, request_bytes):
+            async with asyncio.timeout(call.timeout_seconds):
+                return await work()
+
+    @contextmanager
+    def track(
+        self, rpc: Rpc, call: Call, get_rank: Callable[[], int], request_bytes: int
+    ) -> Iterator[None]:
+        """Limit, count and log the unary call that the block runs. It must enforce the timeout."""
         bulk_bytes = request_bytes if request_bytes > BULK_BYTES_MIN else 0
         if call.refusal is None:
             if self._is_full(LOW):
@@ -94,10 +103,8 @@ class CallInterceptor:
         self._bulk_bytes += bulk_bytes
         code = "CANCELLED"
         try:
-            async with asyncio.timeout(call.timeout_seconds):
-                response = await work()
+            yield
             code = "OK"
-            return response
         except Exception as error:
             code = self._record_failure(rpc, call, error)
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import NoLeader, Overloaded, Unavailable
@@ -10,9 +11,11 @@ from raftalloc.server.transport.turnstile import PER_ITERATION
 from raftalloc.service.watch.streams import LEADER_CHECK_SECONDS, LEADERLESS_SECONDS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
     from raftalloc.ports import Clock, Consensus, Timer
+
+    End = Callable[[Unavailable], None]
 
 Result = TypeVar("Result")
 RETRY_AFTER_SECONDS: Final = 1.0
@@ -33,8 +36,8 @@ class LongPolls:
         self._clock = clock
         self._limit = limit
         self._closed_reason = closed_reason
-        self._open: dict[asyncio.Timeout, None] = {}
-        self._ending: dict[asyncio.Timeout, None] = {}
+        self._open: dict[End, None] = {}
+        self._ending: dict[End, None] = {}
         self._leadership: tuple[int, bool] | None = None
         self._timer: Timer | None = None
         self._is_closed = False
@@ -43,8 +46,12 @@ class LongPolls:
     def count(self) -> int:
         return len(self._open)
 
-    async def run(self, start: Callable[[], Awaitable[Result]]) -> Result:
-        """Await a long poll. Raises Overloaded, or Unavailable if the caller must repeat it."""
+    @contextmanager
+    def track(self, end: End) -> Iterator[None]:
+        """Count the block as a long poll. Raises Overloaded or Unavailable.
+
+        If the caller must repeat the poll, `end` gets the error with which to interrupt the block.
+        """
         self._check_leadership()
         if self._leadership is None:
             raise self._build_error()
@@ -55,18 +62,24 @@ class LongPolls:
             )
         if self._timer is None:
             self._timer = self._clock.call_later(LEADER_CHECK_SECONDS, self._on_timer)
+        self._open[end] = None
+        try:
+            yield
+        finally:
+            self._open.pop(end, None)
+            self._ending.pop(end, None)
+
+    async def forward(self, start: Callable[[], Awaitable[Result]]) -> Result:
+        """Await a long poll that the leader serves. Raises Overloaded or Unavailable."""
         scope = asyncio.timeout(None)
         try:
             async with scope:
-                self._open[scope] = None
-                return await start()
+                with self.track(lambda _: scope.reschedule(0)):
+                    return await start()
         except TimeoutError:
             if scope.expired():
                 raise self._build_error() from None
             raise
-        finally:
-            self._open.pop(scope, None)
-            self._ending.pop(scope, None)
 
     def close(self) -> None:
         """End the open calls and refuse new ones."""
@@ -95,7 +108,8 @@ class LongPolls:
     def _end_some(self) -> None:
         """End a few calls per iteration, because an election may be under way."""
         for _ in range(min(PER_ITERATION, len(self._ending))):
-            self._ending.popitem()[0].reschedule(0)
+            end, _ = self._ending.popitem()
+            end(self._build_error())
         if self._ending:
             asyncio.get_running_loop().call_soon(self._end_some)
 

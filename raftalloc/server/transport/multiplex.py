@@ -1,14 +1,15 @@
 """Serve `Calls.Multiplex`: unary calls that share one stream.
 
 Each call goes through the dispatcher like a unary RPC, so routing, access control, deadlines,
-shedding, metrics and tracing need no second implementation.
+shedding, metrics and tracing need no second implementation. Frequent calls go to the intake loop,
+and the others get a task. A stream has one task that reads and one that writes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +17,7 @@ from grpc import StatusCode
 
 from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, DELAY_MS_MAX, PACKED_BYTES_MAX
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
 from raftalloc.memory import drop_tracebacks
 from raftalloc.server import validation
 from raftalloc.server.rpc import (
@@ -37,10 +38,12 @@ from raftalloc.server.unknown_fields import reject_unknown_fields
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from raftalloc.api.v1.calls_pb2 import UnaryCall
+    from raftalloc.server.rpc import Rpc
     from raftalloc.server.transport.dispatch import Dispatcher
+    from raftalloc.server.transport.intake import Ticket
 
 OPEN_CALLS_MAX: Final = 8_192
 UNPARSED_BYTES_MAX: Final = 4 << 20
@@ -56,6 +59,17 @@ _CALL_KEYS: Final = (READ, REQUEST_ID, TARGET, *CONTEXT_KEYS)
 """The metadata that one call may set. Credentials come only from the stream."""
 _FORWARDED_KEYS: Final = (*_CALL_KEYS, AUTHORIZATION, CERTIFICATE_KEY, HOP, PRINCIPAL_KEY)
 """The exception is a replica, which is trusted to name the original caller."""
+
+
+@dataclass(slots=True, eq=False)
+class _OpenCall:
+    """A call that awaits its result from `work`."""
+
+    id: int
+    rpc: Rpc
+    request: bytes
+    call: Call
+    work: Ticket | asyncio.Task[None] | None = None
 
 
 class CallStream:
@@ -74,77 +88,85 @@ class CallStream:
         self._write = write
         self._on_error = on_error
         self.members: tuple[str, ...] = ()
-        self._is_serving = False
+        self._has_new_members = False
         is_plaintext = caller.principal == DEFAULT_PRINCIPAL and not caller.certificates
         self._is_from_replica = caller.is_forwarded or (is_plaintext and HOP in caller.metadata)
         self._long_polls = 0
-        self._open: dict[int, asyncio.Task[None]] = {}
+        self._open: dict[int, _OpenCall] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        """Unlike `_open`, includes calls that are sending their result or being cancelled."""
         self._turn = asyncio.Lock()
         self._unparsed_bytes = 0
         self._unsent: deque[bytes] = deque()
         self._unsent_bytes = 0
         self._is_writing = False
         self._is_closing = False
+        self._has_ended = False
+        self._error: Exception | None = None
         self._has_room = asyncio.Event()
-        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._has_output = asyncio.Event()
+        self._flush_timer: asyncio.TimerHandle | None = None
 
     async def serve(self, messages: AsyncIterator[bytes], message_bytes_max: int) -> None:
         """Serve until the input ends or `close` is called, and then finish the open calls."""
-        self._is_serving = True
-        await self._send(
+        self._has_new_members = False
+        self._send(
             MultiplexResponse(
                 message_bytes_max=message_bytes_max,
                 accepts_forwarded=self._is_from_replica,
                 members=self.members,
             )
         )
+        await self._flush()
         reader = asyncio.create_task(self._read(messages), name="multiplex")
         try:
-            await self._ended
-            if self._is_closing:
-                await self._send(MultiplexResponse(closing=True))
-            while self._tasks:
-                await asyncio.wait(self._tasks)
+            await self._write_until_done()
         finally:
-            tasks = [reader, *self._tasks]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            reader.cancel()
+            self._cancel_all()
+            await asyncio.gather(reader, *self._tasks, return_exceptions=True)
+
+    async def _write_until_done(self) -> None:
+        while self._open or self._unsent or not self._has_ended:
+            await self._has_output.wait()
+            self._has_output.clear()
+            if self._has_new_members:
+                await self._dispatcher.turnstile.wait()
+                self._has_new_members = False
+                self._send(MultiplexResponse(members=self.members))
+            await self._flush()
+        if self._error is not None:
+            raise self._error
 
     def announce(self, members: tuple[str, ...]) -> None:
         """Send the members' addresses if they are new to this client, but not before `serve`."""
         if members != self.members:
             self.members = members
-            if self._is_serving and not self._ended.done():
-                self._spawn(self._send_members())
-
-    async def _send_members(self) -> None:
-        await self._dispatcher.turnstile.wait()
-        await self._send(MultiplexResponse(members=self.members))
+            self._has_new_members = not self._has_ended
+            self._has_output.set()
 
     def close(self) -> None:
         """Refuse new calls, and end the stream after the open ones."""
+        if not self._has_ended:
+            self._send(MultiplexResponse(closing=True))
         self._is_closing = True
         self._end()
 
     def _end(self, error: Exception | None = None) -> None:
-        if self._ended.done():
-            return
-        if error is None:
-            self._ended.set_result(None)
-        else:
-            self._ended.set_exception(error)
+        """End the stream after the open calls, or at once with an error."""
+        if error is not None and not self._has_ended:
+            self._error = error
+            self._cancel_all()
+        self._has_ended = True
+        self._has_output.set()
 
     async def _read(self, messages: AsyncIterator[bytes]) -> None:
         try:
             async for data in messages:
                 message = parse_message(MultiplexRequest, data)
                 if message.ping and not self._is_writing:
-                    self._spawn(self._send(MultiplexResponse()))
+                    self._send(MultiplexResponse())
                 await self._dispatcher.message_turnstile.wait()
-                self._receive(message, is_large=len(data) > BULK_BYTES_MIN)
+                self._receive(message)
                 del data, message  # An idle stream must not keep them.
                 while self._is_full:
                     self._has_room.clear()
@@ -155,60 +177,99 @@ class CallStream:
 
     @property
     def _is_full(self) -> bool:
+        unanswered = len(self._open) - self._long_polls + len(self._unsent) + self._is_writing
         return (
-            len(self._tasks) - self._long_polls >= OPEN_CALLS_MAX
+            unanswered >= OPEN_CALLS_MAX
             or self._unparsed_bytes >= UNPARSED_BYTES_MAX
             or self._unsent_bytes >= UNSENT_BYTES_MAX
         )
 
-    def _receive(self, message: MultiplexRequest, *, is_large: bool) -> None:
+    def _receive(self, message: MultiplexRequest) -> None:
         validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
         validation.max_items("cancel", message.cancel, CALLS_PER_MESSAGE_MAX)
         reject_unknown_fields(message)
         for sent in message.calls:
             if sent.id in self._open:
                 raise InvalidRequest("id", f"call {sent.id} is still open", "use a new ID")
-            # A part of a message keeps all of it in memory, and a long poll may last an hour.
-            own = copy(sent) if is_large and len(message.calls) > 1 else sent
-            self._open[sent.id] = self._spawn(self._run(own))
+            self._start(sent)
         for call_id in message.cancel:
             if call_id in self._open:
-                self._open.pop(call_id).cancel()
+                self._cancel(self._open[call_id])
 
-    def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.remove(task)
-        self._has_room.set()
-
-    async def _run(self, sent: UnaryCall) -> None:
+    def _start(self, sent: UnaryCall) -> None:
         caller = self._caller
-        message = MultiplexResponse()
         call = Call(
             caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
         )
-        result = message.results.add(id=sent.id)
         try:
-            result.response = await self._dispatch(sent, call)
-        except Exception as error:  # noqa: BLE001 - the RPC boundary; the interceptor logs bugs
-            self._on_error(error)
-            status = error_to_status(drop_tracebacks(error))
-            result.code = status.code.value[0]
-            result.message = status.text
-            call.trailing.update(status.trailing)
-        except asyncio.CancelledError as error:
-            drop_tracebacks(error)
-            raise
-        _set_trailers(result, call)
-        if self._open.get(sent.id) is asyncio.current_task():
-            del self._open[sent.id]
-            await self._send(message, _reply_delay(call))
+            rpc = self._parse_envelope(sent, call)
+        except (InvalidRequest, PassedOn, Unavailable) as error:
+            self._send_result(sent.id, call, b"", error)
+            return
+        opened = self._open[sent.id] = _OpenCall(sent.id, rpc, sent.request, call)
+        self._long_polls += rpc.long_poll
+        on_done = partial(self._on_intake_done, opened)
+        if ticket := self._dispatcher.try_start(rpc, opened.request, call, on_done):
+            opened.work = opened.work or ticket  # A call that was shed at once has a task by now.
+        else:
+            self._spawn(opened)
 
-    async def _dispatch(self, sent: UnaryCall, call: Call) -> bytes:
+    def _on_intake_done(
+        self, opened: _OpenCall, response: bytes, error: BaseException | None
+    ) -> None:
+        if isinstance(error, Overloaded) and self._open.get(opened.id) is opened:
+            opened.call.refusal = drop_tracebacks(error)
+            self._spawn(opened)
+        else:
+            self._finish(opened, response, error)
+
+    def _spawn(self, opened: _OpenCall) -> None:
+        task = opened.work = asyncio.create_task(self._run(opened))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.remove)
+
+    async def _run(self, opened: _OpenCall) -> None:
+        size = len(opened.request)
+        wait = None
+        if size > BULK_BYTES_MIN and self._dispatcher.bulk_turns.expects_urgent_calls:
+            wait = partial(self._wait_for_turn, size)
+        try:
+            response = await self._dispatcher.unary(opened.rpc, opened.request, opened.call, wait)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the RPC boundary
+            self._finish(opened, b"", error)
+        else:
+            self._finish(opened, response, None)
+
+    def _finish(self, opened: _OpenCall, response: bytes, error: BaseException | None) -> None:
+        """Answer a call, unless the client has cancelled it."""
+        if error is not None:
+            drop_tracebacks(error)
+        elif len(response) > RESPONSE_BYTES_MAX - METADATA_BYTES_MAX:
+            error = OutcomeUnknown("the response is too large; the request may have been applied")
+        if self._open.get(opened.id) is opened:
+            self._forget(opened)
+            if error is None or isinstance(error, Exception):
+                self._send_result(opened.id, opened.call, response, error)
+
+    def _cancel(self, opened: _OpenCall) -> None:
+        assert opened.work is not None, "an open call has been started"
+        opened.work.cancel()
+        self._forget(opened)
+
+    def _cancel_all(self) -> None:
+        for opened in list(self._open.values()):
+            self._cancel(opened)
+
+    def _forget(self, opened: _OpenCall) -> None:
+        del self._open[opened.id]
+        opened.work = None
+        self._long_polls -= opened.rpc.long_poll
+        self._has_room.set()
+        if self._has_ended and not self._open:
+            self._has_output.set()
+
+    def _parse_envelope(self, sent: UnaryCall, call: Call) -> Rpc:
+        """Return the method, and copy the timeout, metadata and delay to `call`."""
         if self._is_closing:
             raise Unavailable("this replica is shutting down; try another replica")
         rpc = self._dispatcher.rpcs.get(sent.method)
@@ -228,20 +289,7 @@ class CallStream:
         if sent.delay_ms:
             delay_ms = validation.duration_ms("delay_ms", sent.delay_ms)
             call.delay_seconds = min(delay_ms, DELAY_MS_MAX) / 1000
-        request = sent.request
-        wait = None
-        if len(request) > BULK_BYTES_MIN and self._dispatcher.bulk_turns.expects_urgent_calls:
-            wait = partial(self._wait_for_turn, len(request))
-        if rpc.long_poll:
-            self._long_polls += 1
-            self._has_room.set()
-        try:
-            response = await self._dispatcher.unary(rpc, request, call, wait)
-        finally:
-            self._long_polls -= rpc.long_poll
-        if len(response) > RESPONSE_BYTES_MAX - METADATA_BYTES_MAX:
-            raise OutcomeUnknown("the response is too large; the request may have been applied")
-        return response
+        return rpc
 
     async def _wait_for_turn(self, size: int) -> None:
         """Start large calls one at a time, because even shedding them delays urgent calls.
@@ -257,21 +305,44 @@ class CallStream:
             self._unparsed_bytes -= size
             self._has_room.set()
 
-    async def _send(self, message: MultiplexResponse, delay: float = 0) -> None:
-        """Write the message after at most `delay` seconds, or leave it to the task that is writing."""
-        self._unsent.append(message.SerializeToString())
-        self._unsent_bytes += len(self._unsent[-1]) + _RESULT_OVERHEAD_BYTES
-        if delay:
-            await asyncio.sleep(delay)
-        if self._is_writing:
-            return
+    def _send_result(
+        self, call_id: int, call: Call, response: bytes, error: Exception | None
+    ) -> None:
+        message = MultiplexResponse()
+        result = message.results.add(id=call_id)
+        if error is None:
+            result.response = response
+        else:
+            self._on_error(error)
+            status = error_to_status(error)
+            result.code = status.code.value[0]
+            result.message = status.text
+            call.trailing.update(status.trailing)
+        _set_trailers(result, call)
+        self._send(message, _reply_delay(call))
+
+    def _send(self, message: MultiplexResponse, delay: float = 0) -> None:
+        """Have the message written after at most `delay` seconds."""
+        data = message.SerializeToString()
+        self._unsent.append(data)
+        self._unsent_bytes += len(data) + _RESULT_OVERHEAD_BYTES
+        if not delay:
+            self._has_output.set()
+        elif self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(delay, self._on_flush_timer)
+
+    def _on_flush_timer(self) -> None:
+        self._flush_timer = None
+        self._has_output.set()
+
+    async def _flush(self) -> None:
         self._is_writing = True
         try:
             while self._unsent:
                 await self._write(self._take_unsent())
                 self._has_room.set()
         except Exception:  # noqa: BLE001 - gRPC raises several types once the client has gone
-            self._end(OutcomeUnknown("the stream has ended"))
+            raise OutcomeUnknown("the stream has ended") from None
         finally:
             self._is_writing = False
 

@@ -47,6 +47,7 @@ from raftalloc.server.setup.quotas import quota_defaults
 from raftalloc.server.transport.admission import Admission
 from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
+from raftalloc.server.transport.intake import Intake
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.transport.leader_probe import LeaderProbe
 from raftalloc.server.transport.long_polls import LongPolls
@@ -57,6 +58,7 @@ from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
 from raftalloc.service.leader.waiting_room import WaitingRoom
 from raftalloc.service.reads.tenant_events import OwnerCache
 from raftalloc.service.reads.timeline import Timelines
+from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.tracing.switch import get_tracer
@@ -373,6 +375,9 @@ def _build_dispatcher(
         clock=ports.clock,
         cluster_clock=components.clock,
     )
+    admission = Admission(ports.clock, components.engine.command_cost, metrics.record_shed)
+    # Deadlines pass in real time, whichever clock an embedded replica is given.
+    intake = Intake(gate=components.engine.gate, clock=SystemClock(), admission=admission)
     dispatcher = Dispatcher(
         rpcs=rpcs,
         gate=components.engine.gate,
@@ -380,7 +385,8 @@ def _build_dispatcher(
         leadership=components.leadership,
         forwarder=forwarder,
         auditor=components.audit.auditor,
-        admission=Admission(ports.clock, components.engine.command_cost, metrics.record_shed),
+        admission=admission,
+        intake=intake,
         bulk_turns=components.proposer.bulk_turns,
         long_polls=long_polls,
         closed_reason=closed_reason,

@@ -8,6 +8,7 @@ The log carries no trace context, so `apply` is traced only on the replica that 
 from __future__ import annotations
 
 from collections import OrderedDict
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final
@@ -20,13 +21,14 @@ from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.leader.proposer import Proposer
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from raftalloc.core.model.commands import CommandEnvelope
     from raftalloc.security.inspection import ReplicaCredentials
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.engine import AppliedEntry
     from raftalloc.service.leader.proposer import ProposalResult
+    from raftalloc.service.steps import Steps, Waker
     from raftalloc.tracing.spans import Span, Tracer
 
 _ENTRIES_KEPT: Final = 64
@@ -58,13 +60,14 @@ class TracedInterceptor(CallInterceptor):
         super().__init__(**options)
         self._tracer = tracer
 
-    async def unary(self, rpc: Rpc, call: Call, *arguments: Any, **options: Any) -> Any:
+    @contextmanager
+    def track(self, rpc: Rpc, call: Call, *arguments: Any) -> Iterator[None]:
         with self._tracer.server_span(rpc.path, call.metadata, _is_failure) as span:
             code = "CANCELLED"
             try:
-                response = await super().unary(rpc, call, *arguments, **options)
+                with super().track(rpc, call, *arguments):
+                    yield
                 code = "OK"
-                return response
             except Exception as error:
                 code = _status_name(error)
                 raise
@@ -127,15 +130,28 @@ class TracedProposer(Proposer):
     async def submit(self, commands: Sequence[CommandEnvelope], **options: Any) -> ProposalResult:
         if not self._tracer.is_recording:
             return await super().submit(commands, **options)
+        with self._traced_commit() as started_ns:
+            result = await super().submit(commands, **options)
+        return self._record_entry(started_ns, result)
+
+    def commit(
+        self, commands: Sequence[CommandEnvelope], waker: Waker, **options: Any
+    ) -> Steps[ProposalResult]:
+        if not self._tracer.is_recording:
+            return (yield from super().commit(commands, waker, **options))
+        with self._traced_commit() as started_ns:
+            result = yield from super().commit(commands, waker, **options)
+        return self._record_entry(started_ns, result)
+
+    @contextmanager
+    def _traced_commit(self) -> Iterator[int]:
+        """Yield the start time, and record the span if the block fails."""
         started_ns = time_ns()
         try:
-            result = await super().submit(commands, **options)
+            yield started_ns
         except BaseException as error:
             self._tracer.record("raftalloc.commit", started_ns, time_ns(), {}, error=error)
             raise
-        if timing := self._timings.get(result.index):
-            self._record_entry(started_ns, timing, result)
-        return result
 
     async def _propose(self, data: bytes) -> AppliedEntry:
         proposed_ns = time_ns()
@@ -144,7 +160,10 @@ class TracedProposer(Proposer):
             timing.proposed_ns = proposed_ns
         return applied
 
-    def _record_entry(self, started_ns: int, timing: _EntryTiming, result: ProposalResult) -> None:
+    def _record_entry(self, started_ns: int, result: ProposalResult) -> ProposalResult:
+        timing = self._timings.get(result.index)
+        if timing is None:
+            return result
         attributes: dict[str, str | int] = {
             "raftalloc.log.index": result.index,
             "raftalloc.entry.commands": timing.commands,
@@ -164,3 +183,4 @@ class TracedProposer(Proposer):
             if outcome.rejection is not None:
                 attributes["raftalloc.rejection.code"] = outcome.rejection.code
         self._tracer.record("raftalloc.apply", timing.committed_ns, timing.applied_ns, attributes)
+        return result

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.columnar.columns import bounds
 from raftalloc.core.encoding.blocks import CommandColumns
@@ -43,12 +43,10 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.throttle import AcquirePermit
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Sequence
 
     from raftalloc.core.model.commands import CommandEnvelope
-
-Result = TypeVar("Result")
+    from raftalloc.service.steps import Waker
 
 ESSENTIAL: Final = CRITICAL + 1
 """The rank of commands that are not new work. New work has the rank of its priority."""
@@ -105,25 +103,25 @@ def should_shed(rank: int, *, count: int, pending: int, limit: int) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Proposal(Generic[Result]):
+class Proposal:
     """The commands of one call. `stream` identifies calls that must stay in order, if any."""
 
     commands: Sequence[CommandEnvelope]
-    future: asyncio.Future[Result]
+    waker: Waker
     lane: int
     stream: str
     queued_ms: int
     arrival: int = 0
 
 
-class Backlog(Generic[Result]):
+class Backlog:
     """Waiting proposals, in one FIFO lane per rank."""
 
     def __init__(self) -> None:
-        self._lanes: dict[int, deque[Proposal[Result]]] = {
+        self._lanes: dict[int, deque[Proposal]] = {
             rank: deque() for rank in sorted(RANK_NAMES, reverse=True)
         }
-        self._last_by_stream: dict[str, Proposal[Result]] = {}
+        self._last_by_stream: dict[str, Proposal] = {}
         self._arrivals = 0
         self._entries = 0
 
@@ -143,7 +141,7 @@ class Backlog(Generic[Result]):
         """Return how long the oldest proposal has waited."""
         return max((now_ms - lane[0].queued_ms for lane in self._lanes.values() if lane), default=0)
 
-    def add(self, proposal: Proposal[Result]) -> None:
+    def add(self, proposal: Proposal) -> None:
         """Queue a proposal, in a lower lane if it would overtake its own stream."""
         self._arrivals += 1
         proposal.arrival = self._arrivals
@@ -153,13 +151,13 @@ class Backlog(Generic[Result]):
             self._last_by_stream[proposal.stream] = proposal
         self._lanes[proposal.lane].append(proposal)
 
-    def take(self, commands_max: int, members_max: int) -> list[Proposal[Result]]:
+    def take(self, commands_max: int, members_max: int) -> list[Proposal]:
         """Remove the proposals for one entry, most urgent first, and drop cancelled calls."""
         self._entries += 1
-        proposals: list[Proposal[Result]] = []
+        proposals: list[Proposal] = []
         count = members = 0
         while lane := self._next_lane():
-            if not lane[0].future.done():
+            if not lane[0].waker.done():
                 count += len(lane[0].commands)
                 members += count_requested(lane[0].commands)
                 if proposals and (count > commands_max or members > members_max):
@@ -168,9 +166,9 @@ class Backlog(Generic[Result]):
             self._pop(lane)
         return proposals
 
-    def take_urgent(self, commands_max: int) -> list[Proposal[Result]]:
+    def take_urgent(self, commands_max: int) -> list[Proposal]:
         """Remove small CRITICAL and essential calls, to add to an entry that `take` has filled."""
-        proposals: list[Proposal[Result]] = []
+        proposals: list[Proposal] = []
         space = min(commands_max, URGENT_COMMANDS_MAX)
         for lane in (self._lanes[ESSENTIAL], self._lanes[CRITICAL]):
             # A stream may have an earlier message in the other lane.
@@ -180,16 +178,16 @@ class Backlog(Generic[Result]):
                     break
                 space -= size
                 proposals.append(lane.popleft())
-        return [proposal for proposal in proposals if not proposal.future.done()]
+        return [proposal for proposal in proposals if not proposal.waker.done()]
 
-    def put_back(self, proposals: Sequence[Proposal[Result]]) -> None:
+    def put_back(self, proposals: Sequence[Proposal]) -> None:
         """Undo the removal of the last proposals taken."""
         for proposal in reversed(proposals):
             self._lanes[proposal.lane].appendleft(proposal)
             if proposal.stream:
                 self._last_by_stream.setdefault(proposal.stream, proposal)
 
-    def drain(self) -> list[Proposal[Result]]:
+    def drain(self) -> list[Proposal]:
         """Remove and return all proposals."""
         proposals = [proposal for lane in self._lanes.values() for proposal in lane]
         for lane in self._lanes.values():
@@ -197,12 +195,12 @@ class Backlog(Generic[Result]):
         self._last_by_stream.clear()
         return proposals
 
-    def _pop(self, lane: deque[Proposal[Result]]) -> None:
+    def _pop(self, lane: deque[Proposal]) -> None:
         proposal = lane.popleft()
         if self._last_by_stream.get(proposal.stream) is proposal:
             del self._last_by_stream[proposal.stream]
 
-    def _next_lane(self) -> deque[Proposal[Result]] | None:
+    def _next_lane(self) -> deque[Proposal] | None:
         lanes = list(filter(None, self._lanes.values()))
         if not lanes:
             return None

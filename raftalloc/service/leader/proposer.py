@@ -16,6 +16,7 @@ stall, the next entry begins with `TakeLead` too (`lease_grace`).
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -62,7 +63,7 @@ from raftalloc.service.leader.lease_grace import due_extension_ms
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.bulk_turns import BulkTurns
     from raftalloc.service.leader.id_pacer import IdPacer
+    from raftalloc.service.steps import Steps, Waker
 
 _CONFIG_ORIGIN: Final = Origin(CONFIG_PRINCIPAL)
 logger = get_logger(__name__)
@@ -117,9 +119,6 @@ class ProposalResult:
     granted: Grants
 
 
-_Proposal = Proposal[ProposalResult]
-
-
 class Proposer:
     """The single writer of commands to the log. Bound to the event loop that creates it."""
 
@@ -162,8 +161,8 @@ class Proposer:
         self._on_shed = on_shed
         self._pacer = pacer
         self._embedded = embedded
-        self._queue: Backlog[ProposalResult] = Backlog()
-        self._deferred: list[_Proposal] = []
+        self._queue: Backlog = Backlog()
+        self._deferred: list[Proposal] = []
         self._deferred_commands = 0
         self._deferred_timer: Timer | None = None
         self._deferred_until = 0.0
@@ -223,6 +222,23 @@ class Proposer:
             OutcomeUnknown: The commands may have been applied.
             ReplicaFailed: The replica has stopped.
         """
+        result: asyncio.Future[ProposalResult] = asyncio.get_running_loop().create_future()
+        with self._pending(commands, result, stream, delay):
+            return await result
+
+    def commit(
+        self, commands: Sequence[CommandEnvelope], waker: Waker, *, stream: str, delay: float
+    ) -> Steps[ProposalResult]:
+        """Like `submit`, but for a call in the intake loop."""
+        with self._pending(commands, waker, stream, delay):
+            result: ProposalResult = yield None
+            return result
+
+    @contextmanager
+    def _pending(
+        self, commands: Sequence[CommandEnvelope], waker: Waker, stream: str, delay: float
+    ) -> Iterator[None]:
+        """Queue a proposal, and count it while the block waits for `waker`."""
         if self._close_error is not None:
             raise self._close_error
         if not 1 <= len(commands) <= self._batch_commands:
@@ -234,9 +250,9 @@ class Proposer:
         rank, lane = rank_commands(commands)
         self._admit(rank, len(commands))
         self._start()
-        proposal: _Proposal = Proposal(
+        proposal = Proposal(
             commands if isinstance(commands, CommandColumns) else tuple(commands),
-            asyncio.get_running_loop().create_future(),
+            waker,
             lane,
             stream,
             self._clock.now_ms(),
@@ -253,13 +269,14 @@ class Proposer:
         self._pending_releases += releases
         try:
             if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
-                return await self._await_critical(proposal)
-            return await proposal.future
+                yield from self._expedite(proposal)
+            else:
+                yield
         finally:
             self._pending_commands -= len(commands)
             self._pending_releases -= releases
 
-    def _defer(self, proposal: _Proposal, delay: float) -> None:
+    def _defer(self, proposal: Proposal, delay: float) -> None:
         self._deferred.append(proposal)
         self._deferred_commands += len(proposal.commands)
         clock = self.bulk_turns.clock
@@ -282,15 +299,16 @@ class Proposer:
         self._deferred_timer = None
         self._wake.set()
 
-    async def _await_critical(self, proposal: _Proposal) -> ProposalResult:
-        """Await a small CRITICAL call, which bulk work must delay as little as possible."""
+    def _expedite(self, proposal: Proposal) -> Iterator[None]:
+        """Yield once, while bulk work delays a small CRITICAL call as little as possible."""
         self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
         if proposal.stream:  # Express entries could reorder a stream.
-            return await proposal.future
+            yield
+            return
         if self._is_busy_with_bulk:
             self._wake_express.set()
         with self.bulk_turns.urgent_call():
-            return await proposal.future
+            yield
 
     def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
         """Raise Overloaded if a batch would be shed, so that it need not be parsed.
@@ -533,7 +551,7 @@ class Proposer:
         self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
 
     async def _commit(
-        self, proposals: list[_Proposal], data: bytes, first_row: int = 0
+        self, proposals: list[Proposal], data: bytes, first_row: int = 0
     ) -> AppliedEntry | None:
         """Propose an entry and answer its calls. Return None if it failed."""
         try:
@@ -564,15 +582,15 @@ class Proposer:
             return min(self._batch_commands, CRITICAL_BATCH_COMMANDS)
         return self._batch_commands
 
-    def _take_batch(self) -> list[_Proposal]:
+    def _take_batch(self) -> list[Proposal]:
         """Dequeue as many proposals as fit one entry, dropping cancelled calls."""
         chosen = self._queue.take(self._entry_commands, self._members_max)
         count = sum(len(proposal.commands) for proposal in chosen)
         return chosen + self._queue.take_urgent(self._batch_commands - count)
 
     def _fit_entry(
-        self, chosen: list[_Proposal], at_ms: int, prefix: Sequence[CommandEnvelope] = ()
-    ) -> tuple[list[_Proposal], bytes]:
+        self, chosen: list[Proposal], at_ms: int, prefix: Sequence[CommandEnvelope] = ()
+    ) -> tuple[list[Proposal], bytes]:
         """Encode proposals after `prefix`, returning the last ones to the queue if the entry is too large."""
         while True:
             # Priority selects an entry's commands, but their order follows arrival.
@@ -595,7 +613,7 @@ class Proposer:
         )
 
 
-def _sort_by_sequence(proposals: list[_Proposal]) -> list[_Proposal]:
+def _sort_by_sequence(proposals: list[Proposal]) -> list[Proposal]:
     """Sort each session's single-command calls by sequence number, as the fast path requires.
 
     Reordering is safe because the calls are concurrent. Other proposals keep their positions.
@@ -612,26 +630,28 @@ def _sort_by_sequence(proposals: list[_Proposal]) -> list[_Proposal]:
     return ordered
 
 
-def _sequence(proposal: _Proposal) -> int:
+def _sequence(proposal: Proposal) -> int:
     return proposal.commands[0].origin.sequence
 
 
-def _fail_proposals(proposals: list[_Proposal], error: Exception) -> None:
+def _fail_proposals(proposals: list[Proposal], error: Exception) -> None:
     for proposal in proposals:
-        if not proposal.future.done():
-            proposal.future.set_exception(error)
+        if not proposal.waker.done():
+            proposal.waker.set_exception(error)
 
 
 def _slice_outcomes(outcomes: Sequence[Outcome], first: int, end: int) -> Sequence[Outcome]:
+    if end - first == 1:  # Indexing soon materializes all of an entry's outcomes together.
+        return (outcomes[first],)
     return outcomes.subrange(first, end) if isinstance(outcomes, Outcomes) else outcomes[first:end]
 
 
-def _resolve_proposals(proposals: list[_Proposal], applied: AppliedEntry, first_row: int) -> None:
+def _resolve_proposals(proposals: list[Proposal], applied: AppliedEntry, first_row: int) -> None:
     row = first_row
     for proposal in proposals:
         end = row + len(proposal.commands)
-        if not proposal.future.done():
-            proposal.future.set_result(
+        if not proposal.waker.done():
+            proposal.waker.set_result(
                 ProposalResult(
                     outcomes=_slice_outcomes(applied.outcomes, row, end),
                     index=applied.index,

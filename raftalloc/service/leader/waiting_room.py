@@ -8,19 +8,23 @@ without an entry is not counted in metrics or reports.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.errors import RaftallocError
 from raftalloc.service.leader.turns import ABSENT_MS, CHECK_MS, Sleeper, Turns
+from raftalloc.service.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from raftalloc.core.model.throttle import DropClaims
     from raftalloc.ports import Clock, Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.leader.proposer import Proposer
+    from raftalloc.service.steps import Steps, Waker
 
 
 class WaitingRoom:
@@ -42,6 +46,7 @@ class WaitingRoom:
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._turns = Turns()
+        self._timeouts = TimerWheel(clock)
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -64,18 +69,29 @@ class WaitingRoom:
         if not self.is_asleep(sleeper, principal):
             return True
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        with self._listen(sleeper, seconds, result):
+            return await result
 
+    def poll(self, sleeper: Sleeper, principal: str, seconds: float, waker: Waker) -> Steps[bool]:
+        """Like `wait`, but for a call in the intake loop."""
+        if not self.is_asleep(sleeper, principal):
+            return True
+        with self._listen(sleeper, seconds, waker):
+            return bool((yield None))
+
+    @contextmanager
+    def _listen(self, sleeper: Sleeper, seconds: float, waker: Waker) -> Iterator[None]:
         def notify(is_turn: bool = False) -> None:
-            if not result.done():
-                result.set_result(is_turn)
+            if not waker.done():
+                waker.set_result(is_turn)
 
         self._turns.listen(sleeper, notify, self._now_ms())
         self._schedule()
-        timer = self._clock.call_later(seconds, notify)
+        slot = self._timeouts.add(seconds, notify)
         try:
-            return await result
+            yield
         finally:
-            timer.cancel()
+            self._timeouts.discard(slot, notify)
             self._turns.leave(sleeper, notify, self._now_ms())
 
     async def close(self) -> None:

@@ -1,17 +1,18 @@
 """Wake the long polls that follow an allocation or a pending request.
 
 A wake-up carries no data. The call reads the state, as it does on arrival, so a client that repeats
-it on another leader misses nothing. An entry costs time for its events, not for the open calls.
+it on another leader misses nothing. An entry costs time for its events, not for the open calls,
+and the intake loop answers all the calls that it wakes in one batch.
 """
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.encoding.results import EventColumns
 from raftalloc.core.model.events import Ended, Granted, Migrating, Preempting, Spared, Withdrawn
+from raftalloc.service.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.events import EventRecord
     from raftalloc.ports import Clock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
+    from raftalloc.service.steps import Waker
 
 _ID_FIELDS: Final[dict[type[Any], str]] = {
     **dict.fromkeys((Ended, Migrating, Preempting, Spared), "allocation_id"),
@@ -29,11 +31,11 @@ _ID_FIELDS: Final[dict[type[Any], str]] = {
 class Listener:
     """The IDs that one call follows."""
 
-    def __init__(self, index: dict[int, dict[Listener, None]]) -> None:
+    def __init__(self, index: dict[int, dict[Listener, None]], waker: Waker) -> None:
+        self.has_expired = False
         self._index = index
         self._ids: set[int] = set()
-        self._wake = asyncio.Event()
-        self._has_expired = False
+        self._waker = waker
 
     def add(self, subject_id: int) -> None:
         self._ids.add(subject_id)
@@ -51,39 +53,34 @@ class Listener:
             self.discard(subject_id)
 
     def wake(self) -> None:
-        self._wake.set()
+        if not self._waker.done():
+            self._waker.set_result(None)
 
     def expire(self) -> None:
-        self._has_expired = True
-        self._wake.set()
-
-    async def wait(self) -> bool:
-        """Wait until an ID may have changed. Return False once the time is up."""
-        await self._wake.wait()
-        self._wake.clear()
-        return not self._has_expired
+        self.has_expired = True
+        self.wake()
 
 
 class ChangeNotifier:
     """An index from IDs to their listeners. Use it under the gate."""
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
-        self._clock = clock
+        self._timeouts = TimerWheel(clock)
         self._index: dict[int, dict[Listener, None]] = {}
         engine.observe("notices", self._on_applied)
         engine.on_snapshot_install(lambda: self._wake(self._index))
 
     @contextmanager
-    def listen(self, ids: Iterable[int], seconds: float) -> Iterator[Listener]:
-        """Follow `ids` from the next entry on, for at most `seconds`."""
-        listener = Listener(self._index)
-        timer = self._clock.call_later(seconds, listener.expire)
+    def listen(self, ids: Iterable[int], seconds: float, waker: Waker) -> Iterator[Listener]:
+        """Resume a call whenever one of `ids` may have changed, and after `seconds`."""
+        listener = Listener(self._index, waker)
+        slot = self._timeouts.add(seconds, listener.expire)
         try:
             for subject_id in ids:
                 listener.add(subject_id)
             yield listener
         finally:
-            timer.cancel()
+            self._timeouts.discard(slot, listener.expire)
             listener.clear()
 
     def _on_applied(self, applied: AppliedEntry) -> None:

@@ -11,7 +11,13 @@ from raftalloc.client.handles.keepalive import build_renew_request
 from raftalloc.errors import Overloaded
 from raftalloc.server.rpc import Call
 from raftalloc.server.transport import admission
-from raftalloc.server.transport.admission import ACTIVE_MAX, ACTIVE_MIN, WINDOW_SECONDS, Admission
+from raftalloc.server.transport.admission import (
+    ACTIVE_MAX,
+    ACTIVE_MIN,
+    TASKS_MAX,
+    WINDOW_SECONDS,
+    Admission,
+)
 from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.system import SystemClock
 from tests.server.auth.support import HOUR_MS, open_harness, request
@@ -60,8 +66,8 @@ class Calls:
         return task
 
     async def fill(self):
-        tasks = [await self.start("filler", LOW) for _ in range(ACTIVE_MAX)]
-        assert len(self.started) == ACTIVE_MAX
+        tasks = [await self.start("filler", LOW) for _ in range(TASKS_MAX)]
+        assert len(self.started) == TASKS_MAX
         self.started.clear()
         return tasks
 
@@ -129,7 +135,7 @@ def test_call_cancelled_around_its_admission_frees_its_slot(run, iterations):
 
 @pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
 @pytest.mark.parametrize(
-    ("commands", "window"), [(1, ACTIVE_MIN), (15.5, 16), (10_000, ACTIVE_MAX)]
+    ("commands", "window"), [(1, ACTIVE_MIN), (63.5, 64), (10_000, ACTIVE_MAX)]
 )
 def test_window_follows_the_cost_of_commands(run, commands, window):
     async def scenario():
@@ -137,9 +143,8 @@ def test_window_follows_the_cost_of_commands(run, commands, window):
             calls.cost.add(1, 60.0)
             for _ in range(200):  # The slow command is forgotten.
                 calls.cost.add(commands, WINDOW_SECONDS)
-            for number in range(2 * ACTIVE_MAX):
-                await calls.start(number, LOW)
-            assert len(calls.started) == window
+            admitted = [calls.admission.enter(asyncio.Future(), LOW) for _ in range(2 * ACTIVE_MAX)]
+            assert sum(admitted) == window
 
     run(scenario())
 

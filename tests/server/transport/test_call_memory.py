@@ -21,6 +21,7 @@ from raftalloc.service.leader.backlog import QUEUE_SHARES
 from raftalloc.service.leader.proposer import Proposer
 from tests.server.support.calls import allocate_request, embedded_transport
 from tests.server.support.cluster import running_cluster
+from tools.support.waiting import until
 
 SIZE = 500_000
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
@@ -76,6 +77,9 @@ def test_refused_calls_are_freed_on_every_route(tmp_path, run, free_ports, monke
     async def never_submit(*_, **__):
         await asyncio.Event().wait()
 
+    def never_commit(*_, **__):
+        yield
+
     async def check(channel, reason, message, **options):
         for route in ("unary", "stream", "multiplex"):
             await send(channel, route, message, **options)
@@ -91,15 +95,23 @@ def test_refused_calls_are_freed_on_every_route(tmp_path, run, free_ports, monke
         with monkeypatch.context() as patch:
             patch.setitem(QUEUE_SHARES, MEDIUM, 0)
             await check(channel, "overload", VALID_BATCH)
+            await check(channel, "overload in the intake loop", allocate_request())
         with monkeypatch.context() as patch:
             patch.setattr(Proposer, "submit", never_submit)
+            patch.setattr(Proposer, "commit", never_commit)
             await check(channel, "deadline", VALID_BATCH, timeout=0.1)
             await check(channel, "cancellation", VALID_BATCH, cancels=True)
+            await check(channel, "deadline in the intake loop", allocate_request(), timeout=0.1)
+            await check(channel, "cancellation there", allocate_request(), cancels=True)
 
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
+            leader = await cluster.leader()
             follower, _ = await cluster.followers()
             async with grpc.aio.insecure_channel(follower.address) as channel:
+                # The follower's stream to the leader stays open, with a call of its own.
+                await send(channel, "unary", allocate_request())
+                await until(lambda: leader.server._call_streams)
                 with gc_paused():
                     gc.collect(0)
                     tracemalloc.start()

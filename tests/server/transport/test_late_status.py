@@ -1,6 +1,5 @@
 """Sending an error status can race with the end of the call."""
 
-import asyncio
 import logging
 
 import grpc
@@ -16,13 +15,13 @@ from tests.server.support.cluster import running_cluster
 def test_calls_that_reach_their_deadline_log_no_error(
     tmp_path, run, free_ports, monkeypatch, caplog
 ):
-    async def never_submit(*_, **__):
-        await asyncio.Event().wait()
+    def never_commit(*_, **__):
+        yield
 
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
             leader = await cluster.leader()
-            monkeypatch.setattr(Proposer, "submit", never_submit)
+            monkeypatch.setattr(Proposer, "commit", never_commit)
             async with grpc.aio.insecure_channel(leader.address) as channel:
                 stub = allocator_pb2_grpc.AllocatorStub(channel)
                 for _ in range(10):

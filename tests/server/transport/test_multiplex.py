@@ -26,7 +26,7 @@ from raftalloc.errors import (
 )
 from raftalloc.server.rpc import BULK_BYTES_MIN, Call
 from raftalloc.server.transport import multiplex as server_side
-from raftalloc.server.transport.admission import ACTIVE_MAX
+from raftalloc.server.transport.admission import ACTIVE_MIN
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.service.leader import bulk_turns
 from raftalloc.service.leader.backlog import QUEUE_SHARES
@@ -49,18 +49,18 @@ class Served:
         self.replica = harness.replica._replica
         self.server = GrpcServer(self.replica.dispatcher, message_bytes=MESSAGE_BYTES)
         self.transports, self.held, self.release = [], [], asyncio.Event()
-        route = self.replica.dispatcher._route
+        serve = self.replica.dispatcher._serve_frequent
 
-        async def hold(rpc, data, call):
-            if b"held" in data:
+        def hold(rpc, request, call):
+            if getattr(request, "agent_id", "") == "held":
                 self.held.append(call)
                 try:
-                    await self.release.wait()
+                    yield self.release.wait
                 finally:
                     self.held.remove(call)
-            return await route(rpc, data, call)
+            return (yield from serve(rpc, request, call))
 
-        self.replica.dispatcher._route = hold
+        self.replica.dispatcher._serve_frequent = hold
 
     async def connect(self, token=""):
         self.transports.append(GrpcTransport(self.address, token=token))
@@ -201,7 +201,7 @@ def test_messages_are_read_faster_than_writes_are_admitted(serve):
             await asyncio.sleep(0)
         read_at_once = len(read)
         await serving
-        assert ACTIVE_MAX < read_at_once < len(streams)
+        assert ACTIVE_MIN < read_at_once < len(streams)
 
     serve(scenario)
 

@@ -8,6 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from raftalloc.api.ranks import ESSENTIAL
 from raftalloc.core.model.adjustments import LIMIT, OLDEST_WAIT, Adjustment, Condition
 from raftalloc.core.model.commands import (
     CRITICAL,
@@ -44,6 +45,7 @@ from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
+from raftalloc.server.rpc import Call
 from tools.simulation.rng import RandomSource
 
 if TYPE_CHECKING:
@@ -53,6 +55,8 @@ if TYPE_CHECKING:
     from tools.simulation.world import World
 
 ATTEMPT_SECONDS = 1.5
+DEADLINE_SECONDS = 1.4
+"""On the replica's clock, so that a stuck call ends by its deadline or, after a pause, by cancellation."""
 CPU_PER_NODE = 6_000
 ADJUSTING_QUOTA = ApplyQuotas(
     (
@@ -164,9 +168,7 @@ class Caller:
         process = self._world.processes.get(self._target)
         if process is None or not process.is_open:
             raise Unavailable("the replica is down")
-        submitted = process.clock.spawn(
-            process.proposer.submit([envelope], delay=self.delay_seconds), f"call-{self._name}"
-        )
+        submitted = process.clock.spawn(self._call(process, envelope), f"call-{self._name}")
         try:
             await asyncio.wait([submitted], timeout=ATTEMPT_SECONDS)
             # A paused process does not respond.
@@ -179,6 +181,20 @@ class Caller:
             elif not submitted.cancelled():
                 submitted.exception()
         raise OutcomeUnknown("the request timed out")
+
+    async def _call(self, process: ReplicaProcess, envelope: CommandEnvelope) -> ProposalResult:
+        """Submit a command as its RPC does: a frequent one through admission and the intake loop."""
+        command = envelope.command
+        if not isinstance(command, Allocate | Release | Renew | RenewWait):
+            return await process.proposer.submit([envelope], delay=self.delay_seconds)
+        rank = ESSENTIAL if isinstance(command, Release) else None
+        if isinstance(command, Allocate) and command.priority < CRITICAL:
+            rank = command.priority
+        call = Call(timeout_seconds=DEADLINE_SECONDS, delay_seconds=self.delay_seconds)
+        try:
+            return await process.intake.run(process.writer.commit(envelope, call), call, rank)
+        except TimeoutError:
+            raise OutcomeUnknown("the deadline has passed") from None
 
     async def _send_next(self) -> None:
         command = self._next_command()

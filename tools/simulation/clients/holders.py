@@ -16,12 +16,14 @@ from tools.simulation.clients.allocations import Caller
 from tools.simulation.rng import RandomSource
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
+    from raftalloc.service.steps import Steps
     from tools.simulation.replica import ReplicaProcess
     from tools.simulation.world import World
 
 WAIT_MS: Final = 5_000
+TIMEOUT_SECONDS: Final = 3_600
 CHECK_SECONDS: Final = 0.25
 LATE_CHECKS_MAX: Final = 4
 
@@ -87,30 +89,35 @@ class _Checker:
 
         if held:
             request = FollowRequest(held=held, wait_ms=WAIT_MS)
-            await self._check(partial(self._notices.Follow, request, Call()), has_changed)
+            await self._check(partial(self._notices.Follow, request), has_changed)
 
     async def _wait_for_grant(self) -> None:
         if request_id := max(self._engine.state.queue.requests, default=0):
             request = WaitForGrantRequest(request_id=request_id, wait_ms=WAIT_MS)
             await self._check(
-                partial(self._notices.WaitForGrant, request, Call()),
+                partial(self._notices.WaitForGrant, request),
                 lambda: request_id not in self._engine.state.queue.requests,
             )
 
     async def _check(
-        self, start: Callable[[], Awaitable[Any]], has_changed: Callable[[], bool]
+        self, handler: Callable[[Call], Steps[Any]], has_changed: Callable[[], bool]
     ) -> None:
         process, late = self._process, 0
 
+        def serve(call: Call) -> Steps[None]:
+            if process.proposer.is_active_leader:
+                with self._polls.track(call.waker.set_exception):
+                    yield from handler(call)
+                self._world.count("notice")
+
         async def poll() -> None:
+            call = Call(timeout_seconds=TIMEOUT_SECONDS)
             try:
-                if process.proposer.is_active_leader:
-                    await self._polls.run(start)
-                    self._world.count("notice")
+                await process.intake.run(serve(call), call, is_poll=True)
             except RaftallocError:
                 self._world.count("notice-moved")
 
-        call = process.clock.spawn(self._engine.gate.run(poll), "long-poll")
+        call = process.clock.spawn(poll(), "long-poll")
         while not call.done():
             # A leader must confirm its leadership before it answers, however slow its followers are.
             can_answer = has_changed() and not self._awaits_quorum

@@ -16,6 +16,7 @@ from raftalloc.core.throttle.retries import repeat_token_request
 from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.server.convert.throttle_requests import parse_draw, parse_set_limit
 from raftalloc.server.convert.throttle_responses import draw_response
+from raftalloc.server.rpc import Call
 from raftalloc.server.status import rejection_to_error
 from tools.simulation.clients.allocations import Caller
 from tools.simulation.oracles.rate_limits import BURSTS, RATES
@@ -24,10 +25,13 @@ from tools.simulation.rng import RandomSource
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftalloc.service.steps import Steps
     from tools.simulation.clock import ReplicaTimer
     from tools.simulation.replica import ReplicaProcess
     from tools.simulation.world import World
 
+CALL_SECONDS = 3_600
+"""Longer than any run: a limiter keeps its own timeouts."""
 NAME = "provider"
 CLIENTS = 2
 IDLE_SECONDS = 2.0
@@ -197,9 +201,14 @@ class RateClient:
         def wake(seconds: float, is_turn: bool) -> None:
             self._after(seconds, lambda: self._state.on_wake(self._now, is_turn=is_turn))
 
+        def poll(process: ReplicaProcess, call: Call) -> Steps[bool]:
+            sleeper = self._state.caller.name, self._name
+            principal = Origin().principal
+            return (yield from process.room.poll(sleeper, principal, SILENCE_SECONDS, call.waker))
+
         async def wait(process: ReplicaProcess) -> None:
-            arguments = (self._state.caller.name, self._name), Origin().principal, SILENCE_SECONDS
-            if await process.engine.gate.run(process.room.wait, *arguments):
+            call = Call(timeout_seconds=CALL_SECONDS)
+            if await process.intake.run(poll(process, call), call, is_poll=True):
                 self._world.count("limiter-woken")
                 process.clock.call_soon(lambda: self._transmit(lambda: wake(0.0, True)))
 
@@ -215,7 +224,8 @@ class RateClient:
 
     async def _serve(self, process: ReplicaProcess, request: DrawRequest) -> None:
         try:
-            result = await process.engine.gate.run(_draw, process, request)
+            call = Call(timeout_seconds=CALL_SECONDS)
+            result = await process.intake.run(_draw(process, request, call), call)
         except RaftallocError as error:
             result = error
         # A paused replica replies when it resumes.
@@ -239,13 +249,13 @@ class RateClient:
             self._crash()
 
 
-async def _draw(process: ReplicaProcess, request: DrawRequest) -> DrawResponse:
+def _draw(process: ReplicaProcess, request: DrawRequest, call: Call) -> Steps[DrawResponse]:
     """Stand in for the `Draw` RPC, since simulated replicas have no servicers."""
     envelope, state = CommandEnvelope(command := parse_draw(request)), process.engine.state
     now_ms = max(state.now_ms, process.cluster_clock.now_ms())
     if repeated := repeat_token_request(state, command, envelope.origin.principal, now_ms):
         return draw_response(state, repeated, state.index)
-    result = await process.proposer.submit([envelope])
+    result = yield from process.writer.commit(envelope, call)
     if rejection := result.outcomes[0].rejection:
         raise rejection_to_error(rejection)
     record = process.engine.state.throttle.provider(request.caller.name).holders.get(request.holder)
