@@ -1,7 +1,8 @@
 """Measure how long the largest legal calls keep a replica's event loop from running Raft.
 
 Each case runs at a tenth of its size and at full size, on three replicas (one with `--quick`).
-The bench fails if a step or the growth in CPU time exceeds its target, or if the term changes.
+The bench fails if a step or the growth in CPU time exceeds its target, if the term changes, or if
+a case records no step.
 """
 
 from __future__ import annotations
@@ -162,6 +163,8 @@ def _record(context: Context, name: str, small: Probe, large: Probe) -> Iterator
             yield f"{label} has a step of {step_ms:.0f} ms"
         if growth > GROWTH_MAX:
             yield f"{label} grows {growth:.0f} times"
+    if not any(large.step_ms.values()):
+        yield f"{name} recorded no step, so the stopwatch does not see the event loop"
     if not context.quick:
         add(f"{NAME}, elections", name, small.elections + large.elections, "terms")
     if small.elections or large.elections:
