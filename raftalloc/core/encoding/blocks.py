@@ -33,16 +33,18 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.fields import StringTableBuilder, select_strings
 from raftalloc.core.encoding.layout import ITEMS_MAX, Field, Layout, UnionLayout
 from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
+from raftalloc.core.model.frozen import fast_init
 
 Item = TypeVar("Item", covariant=True)
 COMMANDS = UnionLayout(get_args(Command))
 ORIGINS = Layout(Origin)
 Streams = tuple[Column, ...]
 _ALL = slice(None)
-_SINGLE_ITEM_COST = 4
+_SINGLE_ITEM_COST = 8
 """Cost of materializing one item alone, relative to one item in bulk."""
 
 
+@fast_init
 @dataclass(frozen=True, slots=True, eq=False)
 class RecordColumns:
     """`count` records of one type, stored as integer streams per field (see `fields`).

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import (
     Column,
     Numbers,
@@ -252,10 +253,10 @@ def _serialized_type(serialize: Callable[[Any], str], parse: Callable[[str], Any
     """Build a field type that stores each distinct value as one serialized string."""
 
     def split(values: Sequence[Any], strings: StringTableBuilder) -> list[Numbers]:
-        return _split_strings([serialize(value) for value in values], strings)
+        return _split_strings([serialize(value) for value in work.counted(values, 3)], strings)
 
     def join(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[Any]:
-        return [parse(text) for text in _lookup_strings(streams[0], string_table)]
+        return list(map(parse, _lookup_strings(streams[0], string_table)))
 
     return FieldType((True,), split, join, (), True, lambda value, intern: intern(serialize(value)))
 

@@ -14,8 +14,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import MISSING
 from functools import cache
 from hashlib import blake2b
-from itertools import compress
-from operator import ne
 from typing import Any
 
 import numpy as np
@@ -76,8 +74,11 @@ def fingerprint(layout: Layout, record: Any) -> int:
     """Return the fingerprint of one record."""
     total = _hash_string(layout.record_type.__name__)
     values = layout.row(record)
-    non_default = map(ne, values, layout.defaults)
-    for (field, key), value in compress(zip(_field_keys(layout), values, strict=True), non_default):
+    for (field, key), value, default in zip(
+        _field_keys(layout), values, layout.defaults, strict=True
+    ):
+        if value is default or value == default:  # Comparing nested records is slow.
+            continue
         if isinstance(value, str):
             total += key * _hash_string(value)
         elif isinstance(value, int):
@@ -88,16 +89,13 @@ def fingerprint(layout: Layout, record: Any) -> int:
 
 
 def _hash_composite(field: Field, value: Any) -> int:
+    if len(field.type.is_string) == 3:  # A resource vector: lengths, kinds and amounts.
+        return sum(_hash_string(kind) * (2 * amount + 1) for kind, amount in value)
     strings = StringTableBuilder()
     streams = field.type.split([value], strings)
     string_hashes = [_hash_string(text) for text in strings.table]
     if not field.type.widths:
         return string_hashes[streams[0][0]]
-    if len(streams) == 3:  # A resource vector: lengths, kinds and amounts.
-        return sum(
-            string_hashes[text] * (2 * amount + 1)
-            for text, amount in zip(streams[1], streams[2], strict=True)
-        )
     return sum(string_hashes[text] * (2 * position + 1) for position, text in enumerate(streams[1]))
 
 

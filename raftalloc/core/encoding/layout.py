@@ -90,7 +90,10 @@ class Field:
 
     def is_default(self, values: Sequence[Any]) -> bool:
         """Return whether all values equal the default."""
-        return self.default is not dataclasses.MISSING and values.count(self.default) == len(values)
+        default = self.default
+        if default is dataclasses.MISSING or (values and values[0] != default):
+            return False  # Comparing many nested records with it would be slow.
+        return values.count(default) == len(values)
 
 
 class Layout:

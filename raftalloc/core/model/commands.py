@@ -25,6 +25,7 @@ from raftalloc.core.model import (
     throttle,
 )
 from raftalloc.core.model.audit import RecordCall
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.placement_spec import Constraint as Constraint
 from raftalloc.core.model.quantities import Vector
@@ -129,6 +130,7 @@ ALL_NODES: Final = -1
 """Reserves every matching node."""
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Origin:
     """The caller's identity and idempotency information.
@@ -144,6 +146,7 @@ class Origin:
     acknowledged: int = 0
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Allocate:
     """Request resources for `count` identical members.
@@ -177,6 +180,7 @@ class Allocate:
     reservation: str = ""
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Renew:
     """Renew a lease, and lengthen the allocation's duration by `extension_ms`."""
@@ -187,6 +191,7 @@ class Renew:
     extension_ms: int = 0
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class RenewWait:
     """Renew the lease of a pending request."""
@@ -195,6 +200,7 @@ class RenewWait:
     agent_id: str
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Release:
     """End an allocation and free its resources."""
@@ -615,6 +621,7 @@ Command = (
 )
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class CommandEnvelope:
     """A command together with its origin."""
@@ -623,6 +630,7 @@ class CommandEnvelope:
     origin: Origin = Origin()
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Entry:
     """A Raft log entry: a batch of commands, timestamped by the proposing leader."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
@@ -21,6 +22,7 @@ REJECTED: Final = 3
 DONE: Final = 4
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The result of a command. Its fields depend on `status`.
@@ -48,6 +50,7 @@ class Outcome:
         )
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Allocation:
     """An active allocation. See `events.Granted` for the shared fields.

@@ -9,6 +9,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
@@ -17,6 +18,7 @@ from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS, Protect
 from raftalloc.core.state.root import State
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Placement:
     """The rows and devices assigned to one member.

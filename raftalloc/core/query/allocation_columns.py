@@ -78,6 +78,7 @@ class AllocationBatch:
 
     def __init__(self, state: State, rows: Column) -> None:
         """Copy `rows` of the allocation table, in the given order."""
+        work.spend(2 * len(rows))
         columns = state.allocations.table.columns
         if len(rows) == 1:  # The common case.
             row = rows.item(0)
@@ -99,7 +100,9 @@ class AllocationBatch:
             firsts, self.location_index = distinct_rows(keys)
             keys = keys.take(firsts, axis=0)
         as_bytes = keys.view(f"V{keys.itemsize * keys.shape[1]}").reshape(-1).tolist()
-        self.locations: list[Location] = list(map(state.fleet.locations.__getitem__, as_bytes))
+        self.locations: list[Location] = list(
+            map(state.fleet.locations.__getitem__, work.counted(as_bytes, 3))
+        )
 
     def column(self, name: str) -> Column:
         """Return a copied column, shape `(allocations,)`."""
@@ -111,7 +114,7 @@ class AllocationBatch:
 
     def record(self, position: int) -> Allocation:
         """Build the full record of the allocation at `position`."""
-        work.spend(15)
+        work.spend(30)
         numbers = dict(zip(_SCALAR_COLUMNS, self._numbers[:, position].tolist(), strict=True))
         location = self.locations[self.location_index.item(position)]
         count = numbers["kind_count"]
@@ -194,7 +197,7 @@ class Grants:
         per outcome.
         """
         # Most entries have few commands, for which lists are faster than arrays.
-        if len(parts) == 1 and not isinstance(parts[0], np.ndarray) and len(parts[0]) < _FEW:
+        if len(parts) == 1 and not isinstance(parts[0], np.ndarray) and _has_few_ids(parts[0]):
             live: list[int] = []
             offsets = [0]
             for ids in parts[0]:
@@ -252,6 +255,10 @@ class Grants:
     def part(self, first: int, end: int) -> Grants:
         """Return the grants of outcomes `[first, end)`."""
         return Grants(self.batch, self._firsts[first:end], self._ends[first:end])
+
+
+def _has_few_ids(ranges: Sequence[range]) -> bool:
+    return len(ranges) < _FEW and sum(map(len, ranges)) < _FEW
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from dataclasses import replace
 
+from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import (
     Event,
@@ -78,6 +79,7 @@ def build_grant(
     saved = build_saved_request(models, role.constraints, queued.policy, role.terms)
     # With this rule, a grant records its gang, so that preemption can take the gang as a whole.
     if queued.gang and state.rules.gang_identity:
+        work.spend(100)  # A gang's members are granted without a placement in between.
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
     suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
     if placement.node >= 0:

@@ -178,7 +178,7 @@ def capacity_rejection(
     ready = eligible_nodes(state, demand)
     if allowed_nodes is not None:
         ready = ready & allowed_nodes
-    nodes = np.flatnonzero(ready)
+    (nodes,) = ready.nonzero()
     counts = (("members", members), ("nodes_ready", len(nodes)))
     for column, amount in demand.supplied_parts:
         rows = nodes

@@ -180,7 +180,7 @@ class StringPool:
 
     def count(self) -> int:
         """Count the referenced strings, including the empty string."""
-        return int((np.frombuffer(self._references, np.int64) > 0).sum())
+        return int(np.count_nonzero(np.frombuffer(self._references, np.int64) > 0))
 
     def to_snapshot(self) -> tuple[Sequence[str], Sequence[int], Sequence[int], Sequence[int]]:
         """Return the strings, reference counts, free IDs and sweep progress."""

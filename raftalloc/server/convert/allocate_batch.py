@@ -173,7 +173,8 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
         for form, place in zip(work.counted(requests.form, 5), applied.place[:], strict=True)
     ]
     suffix_sizes = np.array(list(map(len, suffixes)))
-    prefixes = _encode_prefixes(applied, suffix_sizes)
+    # Encoding copies all of `applied`, whose size an array's members dominate.
+    prefixes = _encode_prefixes(applied, suffix_sizes) if suffix_sizes.any() else suffixes
     responses = list(map(concat, prefixes, suffixes))
     for other in applied.others:
         work.spend(3 + 2 * len(other.allocate.granted.allocations))

@@ -134,7 +134,9 @@ def build_response(
             part_start = part_end
     # Merging encoded bytes fills the repeated fields without a Python object per value.
     message.MergeFromString(table.serialize())
-    message.others.extend(others[row] for row in work.counted(sorted(others), 3))
+    for row in sorted(others):
+        work.spend(3 + 2 * len(others[row].allocate.granted.allocations))
+        message.others.append(others[row])
     return message
 
 

@@ -27,11 +27,12 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.core import machine
+from raftalloc.core import machine, work
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Renew, Resize
 from raftalloc.core.model.events import EntrySkipped, EventRecord
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.recovery import SchedulingPaused
 from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
@@ -75,6 +76,7 @@ _EMPTY_COLUMN: Final = np.zeros(0, np.int64)
 NO_GRANTS: Final = Grants(EMPTY_ALLOCATIONS, _EMPTY_COLUMN, _EMPTY_COLUMN)
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class AppliedEntry:
     """The result of applying one log entry.
@@ -502,6 +504,7 @@ class Engine:
         index = applied.index
         events = entries.encode_events(applied.events)
         keys = build_index_keys(applied.events)
+        work.spend(len(applied.events) + len(events) // 200)  # Hashing, and the late observers.
         self._chain = entries.next_chain(self._chain, index, data, events)
         block = entries.encode_block(entries.Block(index, applied.at_ms, data, events, self._chain))
         self._queue.append(_PendingBlock(index, block, keys))

@@ -13,6 +13,7 @@ without reading all its renewals.
 from __future__ import annotations
 
 from collections import defaultdict
+from functools import cache
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
@@ -138,23 +139,31 @@ def _build_subject_keys(events: Sequence[EventRecord]) -> list[str]:
         return sorted(_build_column_keys(events.rows))
     keys: set[str] = set()
     ids: set[int] = set()
-    for item in work.counted(events, 2):
+    for item in work.counted(events, 3):
         event = item.event
-        ids.update([getattr(event, name, 0) for name in _ID_FIELDS])
-        if isinstance(event, _NEW_RESERVATIONS):
-            ids.add(event.reservation_id)
-        for name, key in _KEY_BUILDERS.items():
-            subject = getattr(event, name, None)
-            if subject:
+        id_fields, key_builders = _indexed_fields(type(event))
+        for name in id_fields:
+            ids.add(getattr(event, name))
+        for name, key in key_builders:
+            if subject := getattr(event, name):
                 keys.add(key(subject))
-        if isinstance(event, _NODE_EVENTS):
-            keys.add(node_key(event.node_id))
-        elif isinstance(event, Resized):
-            keys.add(resized_key(event.allocation_id))
     if len(ids) < SPAN_IDS_MIN:  # Common case: too few ids for a span key.
         keys.update(allocation_key(subject_id) for subject_id in ids if subject_id)
         return sorted(keys)
     return sorted(keys.union(_build_id_keys([np.array(list(ids), np.int64)])))
+
+
+@cache
+def _indexed_fields(kind: type[Any]) -> tuple[list[str], list[tuple[str, Callable[[Any], str]]]]:
+    """Return an event type's id fields, and its other indexed fields with the builders of their keys."""
+    id_fields = [name for name in _ID_FIELDS if hasattr(kind, name)]
+    if kind in _NEW_RESERVATIONS:
+        id_fields.append("reservation_id")
+    builders = _NODE_KEY_BUILDERS if kind in _NODE_EVENTS else _KEY_BUILDERS
+    key_builders = [(name, key) for name, key in builders.items() if hasattr(kind, name)]
+    if kind is Resized:
+        key_builders.append(("allocation_id", resized_key))
+    return id_fields, key_builders
 
 
 def _build_column_keys(rows: MixedRecords) -> list[str]:

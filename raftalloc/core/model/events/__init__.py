@@ -119,6 +119,7 @@ from raftalloc.core.model.events.reservations import (
     ReservationMoved,
     ReservationOpened,
 )
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.quota_spec import (
     QuotaBurst,
     QuotaOverrun,
@@ -321,6 +322,7 @@ Event = (
 )
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class EventRecord:
     """An event and its cause: the command's position in the entry, or -1 for `settle`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import (
     Label,
 )
@@ -16,6 +17,7 @@ from raftalloc.core.model.saved_request import (
 )
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Granted:
     """An allocation was granted.
@@ -71,6 +73,7 @@ class Granted:
     replaces: int = 0
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Renewed:
     """An allocation's lease was renewed or its duration was extended.
@@ -168,6 +171,7 @@ class Terminated:
     node_id: str
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Ended:
     """An allocation ended and its resources were freed.

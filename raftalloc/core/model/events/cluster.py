@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftalloc.core.model.frozen import fast_init
+
 
 @dataclass(frozen=True, slots=True)
 class LeaderTook:
@@ -87,6 +89,7 @@ class SessionsExpired:
     before_ms: int
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Answered:
     """A command's outcome was recorded so that retries return the same result.

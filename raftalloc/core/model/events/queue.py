@@ -11,6 +11,7 @@ from raftalloc.core.model.commands import (
     PRIORITY_WITH_FAIRSHARE,
     Constraint,
 )
+from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import (
     NO_PLACEMENT_SPEC,
     GangRole,
@@ -71,6 +72,7 @@ class PastReset:
     reset: int
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Queued:
     """A request was queued because some or all of its members could not start.
@@ -140,6 +142,7 @@ class Queued:
         return tuple((kind, -(-total // self.count)) for kind, total in self.total(self.count))
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class WaitRenewed:
     """A pending request's lease was renewed.

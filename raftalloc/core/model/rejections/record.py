@@ -6,6 +6,8 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Final
 
+from raftalloc.core.model.frozen import fast_init
+
 
 @dataclass(frozen=True, slots=True)
 class UnreadyNode:
@@ -30,6 +32,7 @@ class ReservedQuota:
     start_ms: int
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Rejection:
     """The reason a command was rejected.

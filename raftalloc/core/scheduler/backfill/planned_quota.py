@@ -209,7 +209,12 @@ def bounded_quotas(state: State, agent_type: str) -> list[int]:
     """
     quotas = state.quotas
     chain = quotas.chain(quotas.charged_row(agent_type))
-    return [row for row in chain if row in quotas.specs or quotas.limit[row].min() < NO_LIMIT]
+    limit = quotas.limit  # On a short row, `argmin` is much faster than `min`.
+    return [
+        row
+        for row in chain
+        if row in quotas.specs or limit.item(row, limit[row].argmin()) < NO_LIMIT
+    ]
 
 
 def find_conflict(

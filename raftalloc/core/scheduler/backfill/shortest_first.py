@@ -54,7 +54,7 @@ def find_shorter(
     slots = (buckets.duration_ms > 0) & (buckets.duration_ms < queued.duration_ms)
     slots &= buckets.all_slots() & (buckets.priority >= queued.priority)
     work.spend(10 + len(slots) // 100)
-    if not (slots & candidates).any():
+    if not np.count_nonzero(slots & candidates):
         return None
     placements = turn.try_start(queued)
     if isinstance(placements, Blocked):

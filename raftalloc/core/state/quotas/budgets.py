@@ -76,6 +76,10 @@ class Budgets:
             return self.by_row.get(row, [])
         return self.workflows[row].get(workflow, []) if row in self.workflows else []
 
+    def any_on(self, chain: Iterable[int]) -> bool:
+        """Return whether any of these quotas has budgets or workflow budgets."""
+        return bool(self.by_row) and not self.by_row.keys().isdisjoint(chain)
+
     def covering(
         self, chain: Iterable[int], workflow_id: str
     ) -> Iterator[tuple[int, str, list[Account]]]:
