@@ -641,13 +641,14 @@ def _read_exactly(descriptor: int, count: int) -> bytes | None:
 
 
 class CpuPressure:
-    """Tells whether work of normal priority keeps over half of the machine's CPUs busy."""
+    """Tells whether work of normal priority leaves less than half of a core idle."""
 
     TICKS_MIN = 20 * (os.cpu_count() or 1)
     """The shortest sample, about 0.2 s. Until it has passed, the previous answer stands."""
 
-    def __init__(self, path: str = "/proc/stat") -> None:
+    def __init__(self, path: str = "/proc/stat", cores: int = os.cpu_count() or 1) -> None:
         self._path = path
+        self._cores = cores
         self._busy_ticks = self._total_ticks = 0
         self._is_busy = False
 
@@ -661,7 +662,8 @@ class CpuPressure:
         busy = user + system + sum(others)
         total = busy + nice + idle + iowait
         if total - self._total_ticks >= self.TICKS_MIN:
-            self._is_busy = 2 * (busy - self._busy_ticks) > total - self._total_ticks
+            busy_share = (busy - self._busy_ticks) / (total - self._total_ticks)
+            self._is_busy = self._cores * (1 - busy_share) < 0.5
             self._busy_ticks = busy
             self._total_ticks = total
         return self._is_busy

@@ -2,7 +2,7 @@
 
 Niceness is not enough on a busy machine: each time slice of the worker delays a commit.
 
-While other work keeps over half of the machine's CPUs busy, the fold is paced to 2% of a core. If the busy
+While other work leaves less than half of a core idle, the fold is paced to 2% of a core. If the busy
 machine also logs over 10,000 events a second, the fold stops, because it would fall far behind anyway and
 each page delays commits. It runs at full speed again when the load ends, or a query or retention waits for
 it.

@@ -77,10 +77,21 @@ def test_cheap_pages_grow_to_the_full_size(run):
 def test_low_priority_work_does_not_make_the_machine_busy(tmp_path, monkeypatch):
     monkeypatch.setattr(CpuPressure, "TICKS_MIN", 50)
     stat = tmp_path / "stat"
-    pressure = CpuPressure(str(stat))
+    pressure = CpuPressure(str(stat), cores=2)
     assert not pressure.is_busy()
     results = []
     for user, nice, idle in ((0, 0, 0), (90, 0, 10), (91, 0, 20), (100, 90, 20)):
         stat.write_text(f"cpu  {user} {nice} 0 {idle} 0 0 0 0 0 0\ncpu0 1 1 1 1\n")
         results.append(pressure.is_busy())
     assert results == [False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("cores", "percent", "is_busy"),
+    [(1, 40, False), (1, 60, True), (2, 60, False), (2, 80, True), (8, 85, False), (8, 95, True)],
+)
+def test_machine_with_a_spare_core_is_not_busy(tmp_path, monkeypatch, cores, percent, is_busy):
+    monkeypatch.setattr(CpuPressure, "TICKS_MIN", 50)
+    stat = tmp_path / "stat"
+    stat.write_text(f"cpu  {percent} 0 0 {100 - percent} 0 0 0 0 0 0\n")
+    assert CpuPressure(str(stat), cores).is_busy() == is_busy

@@ -160,7 +160,8 @@ def _compare_with_targets(figures: Figures) -> None:
     for label, over, under in (
         (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
         ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
-        ("rate at the peak / rate of rollups on a core (target: under 1)", "free_grants", "free_rollup_rate"),
+        ("peak / rate of rollups on a core, free (target: under 1)", "free_grants", "free_rollup_rate"),
+        ("peak / rate of rollups on a core, deep (target: under 1)", "deep_grants", "deep_rollup_rate"),
         ("CPU per grant, 1,000 waiting / none (target: at most 4)", "waiting_0_grants", "waiting_1000_grants"),
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
