@@ -641,8 +641,8 @@ class TimelineResponse(_message.Message):
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
-        """The Queued, Withdrawn, Refused, Granted, Resized, Preempting, Spared, Migrating, Stayed,
-        Terminated and Ended events.
+        """The Queued, Prioritized, Withdrawn, Refused, Granted, Resized, Preempting, Spared, Migrating,
+        Stayed, Terminated and Ended events.
         """
 
     def __init__(

@@ -9,6 +9,7 @@ from raftalloc.core.decide.allocations import Decision, not_pending_rejection
 from raftalloc.core.model.commands import Origin, Prioritize
 from raftalloc.core.model.events import Aged, Prioritized, PromiseDropped
 from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.preemption.review import release_victims
 from raftalloc.core.state.root import State
 
 
@@ -26,6 +27,7 @@ def prioritize(state: State, command: Prioritize, origin: Origin) -> Decision:
     keeps_claim = state.has_firm_claim(request_id) and not is_lowered
     if request_id in state.planned_starts.by_id and not keeps_claim:
         yield PromiseDropped(request_id)
+        yield from release_victims(state, request_id)
     if is_lowered and pending.level:
         yield Aged(request_id, 0)  # An overdue request would still go first.
     yield Prioritized(

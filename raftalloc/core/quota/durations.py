@@ -6,11 +6,13 @@ nearest. Both apply when a request is submitted or extended: a change ends no ac
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
 
@@ -28,19 +30,21 @@ class DurationRules(NamedTuple):
     max_quota: str = ""
 
 
-def effective_rules(state: State, row: int) -> DurationRules:
-    """Combine the settings of a quota and its ancestors."""
-    quotas = state.quotas
+def combine(specs: Iterable[tuple[str, QuotaSpec]]) -> DurationRules:
+    """Combine the named specs of a quota and its ancestors, nearest first."""
     default_ms = max_ms = 0
     max_quota = ""
-    for ancestor in quotas.chain(row):
-        if ancestor not in quotas.timed:
-            continue
-        spec = quotas.specs[ancestor]
+    for name, spec in specs:
         default_ms = default_ms or spec.default_duration_ms
         if spec.max_duration_ms and (not max_ms or spec.max_duration_ms <= max_ms):
-            max_ms, max_quota = spec.max_duration_ms, quotas.names[ancestor]
+            max_ms, max_quota = spec.max_duration_ms, name
     return DurationRules(min(filter(None, (default_ms, max_ms)), default=0), max_ms, max_quota)
+
+
+def effective_rules(state: State, row: int) -> DurationRules:
+    quotas = state.quotas
+    timed_rows = (each for each in quotas.chain(row) if each in quotas.timed)
+    return combine((quotas.names[each], quotas.specs[each]) for each in timed_rows)
 
 
 def with_default(state: State, command: Allocate) -> Allocate:

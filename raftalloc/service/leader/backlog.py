@@ -36,6 +36,7 @@ from raftalloc.core.model.commands import (
     Allocate,
     DelegateBudget,
     Migrate,
+    Prioritize,
     Release,
     Reserve,
     Resize,
@@ -59,7 +60,7 @@ URGENT_COMMANDS_MAX: Final = 256
 """How many CRITICAL and essential commands may join an entry that is otherwise full."""
 
 _PRIORITIZED: Final = (Allocate, Reserve)
-_UNPRIORITIZED: Final = (Resize, Migrate, DelegateBudget)
+_UNPRIORITIZED: Final = (Resize, Migrate, DelegateBudget, Prioritize)
 
 
 def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:

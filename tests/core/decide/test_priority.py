@@ -97,6 +97,34 @@ def test_victims_follow_the_priority():
     assert harness.values(Spared, "allocation_id") == [holder]
 
 
+def two_full_nodes():
+    harness = Harness(
+        node("n1", cpu=1000),
+        node("n2", cpu=1000),
+        SetQueue(preemption=LOWER_PRIORITY, min_run_ms=0),
+    )
+    harness.submit(*[allocate("holder", cpu=1000, priority=LOW)] * 2)
+    return harness
+
+
+def test_lowered_preemptor_keeps_one_victim():
+    harness = two_full_nodes()
+    harness.submit(Prioritize(enqueue(harness, CRITICAL), HIGH))
+    assert len(harness.events(Preempting)) - len(harness.events(Spared)) == 1
+
+
+@pytest.mark.parametrize("old", [LOW, MEDIUM])
+def test_request_raised_behind_a_preemptor_has_its_own_victim(old):
+    harness = two_full_nodes()
+    enqueue(harness, HIGH)
+    request_id = enqueue(harness, old)
+    harness.advance(1000)
+    harness.submit(Prioritize(request_id, HIGH))
+    assert len(harness.events(Preempting)) == 2
+    harness.advance(60_000)
+    assert not harness.state.queue.requests
+
+
 def test_draws_from_a_reservation_are_reordered():
     harness = Harness(node("n1", cpu=1000))
     booking = harness.submit(reserve("a", cpu=1000, start_ms=0, duration_ms=WEEK_MS)).subject

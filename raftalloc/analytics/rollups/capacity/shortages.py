@@ -132,7 +132,8 @@ class Shortages:
 
     def reject(self, at_ms: int, event: Refused, command: Allocate) -> None:
         form = self._form(command, blockers.refused_blocker(event))
-        self.rejections.setdefault(form, []).append((at_ms, event.agent_id, command.duration_ms))
+        duration_ms = command.duration_ms or self._limits.default_duration_ms(form.path)
+        self.rejections.setdefault(form, []).append((at_ms, event.agent_id, duration_ms))
 
     def review(self, at_ms: int, booked: Booked, facts: Facts) -> Counter[Series]:
         """Update the causes, and return the demand that was rejected since the last review."""

@@ -59,6 +59,7 @@ EVENT_LABELS = {
     "KindDefined": "resource kind added",
     "LeaderTook": "leader began or resumed serving",
     "PastReset": "historical usage reset",
+    "Prioritized": "priority changed",
     "PromiseDropped": "planned start cancelled",
     "Promised": "start planned",
     "ReservationChecked": "next check scheduled",

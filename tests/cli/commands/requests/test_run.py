@@ -262,6 +262,12 @@ class TestProcess:
         assert start(options, "sleep 600").wait() == 128 + signal.SIGTERM
         assert manager.get_allocation_history(agent_id="cli")[0].end_reason == "RELEASED"
 
+    def test_notice_longer_than_the_default_duration_starts_nothing(self, start, manager):
+        manager.set_quota("brief", {}, default_duration="5m")
+        process = start("cpu=1 --type brief --notice 10m", "echo started")
+        assert (process.stdout.read(), process.wait()) == ("", 2)
+        assert manager.allocations_of("cli", keep_alive=False) == []
+
     def test_job_of_a_suspended_runner_ends_with_its_lease(self, start):
         process = start("cpu=1 --lease 3s", "setsid sh -c 'echo $$; exec sleep 600'; true")
         pid = int(process.stdout.readline())
