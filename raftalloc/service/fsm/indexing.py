@@ -13,7 +13,6 @@ without reading all its renewals.
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import cache
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
@@ -141,7 +140,7 @@ def _build_subject_keys(events: Sequence[EventRecord]) -> list[str]:
     ids: set[int] = set()
     for item in work.counted(events, 3):
         event = item.event
-        id_fields, key_builders = _indexed_fields(type(event))
+        id_fields, key_builders = _INDEXED_FIELDS[type(event)]
         for name in id_fields:
             ids.add(getattr(event, name))
         for name, key in key_builders:
@@ -153,8 +152,9 @@ def _build_subject_keys(events: Sequence[EventRecord]) -> list[str]:
     return sorted(keys.union(_build_id_keys([np.array(list(ids), np.int64)])))
 
 
-@cache
-def _indexed_fields(kind: type[Any]) -> tuple[list[str], list[tuple[str, Callable[[Any], str]]]]:
+def _find_indexed_fields(
+    kind: type[Any],
+) -> tuple[list[str], list[tuple[str, Callable[[Any], str]]]]:
     """Return an event type's id fields, and its other indexed fields with the builders of their keys."""
     id_fields = [name for name in _ID_FIELDS if hasattr(kind, name)]
     if kind in _NEW_RESERVATIONS:
@@ -218,3 +218,4 @@ _NODE_EVENTS: Final = (
     NodeThrottled,
     NodeUnthrottled,
 )
+_INDEXED_FIELDS: Final = {kind: _find_indexed_fields(kind) for kind in get_args(Event)}
