@@ -14,6 +14,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.access.invariants import check_access
+from raftalloc.core.fairshare import agents
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE
 from raftalloc.core.placement.invariants import check_reservation_caches
@@ -26,6 +27,7 @@ from raftalloc.core.quota.model_usage import charged_parts, undrawn_models
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
+from raftalloc.core.state.queue.agent_turns import WaitingAgent
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.reservations.table import Reservation
@@ -49,6 +51,7 @@ def check(state: State) -> list[str]:
         *_check_delegations(state),
         *_check_allocations(state),
         *_check_queue(state),
+        *_check_agent_turns(state),
         *_check_reservations(state),
         *_check_reservation_groups(state),
         *_check_watched_workflows(state),
@@ -392,7 +395,7 @@ def _check_queue(state: State) -> Iterator[str]:
         if pending.queued.gang and pending.started:
             yield f"gang {request_id} is partially started"
     for bucket in work.counted(state.queue.buckets.by_key.values(), _ROW_COST):
-        first = state.queue.requests.get(next(iter(bucket.requests), 0))
+        first = state.queue.requests.get(bucket.head) if bucket.requests else None
         slot = bucket.slot
         if first is None:
             continue
@@ -402,6 +405,32 @@ def _check_queue(state: State) -> Iterator[str]:
             yield f"the bucket of request {bucket.head} has stale sort keys {sort_keys}"
         if table.agent_type_name(int(table.agent_type[slot])) != first.queued.agent_type:
             yield f"the bucket of request {bucket.head} has the wrong agent type"
+
+
+def _check_agent_turns(state: State) -> Iterator[str]:
+    """Check the waiting agents' turns against their allocations, and the heads against the turns."""
+    queue = state.queue
+    if not (queue.turns.waiting or (queue.requests and agents.takes_turns(state))):
+        return
+    fresh = {
+        name: WaitingAgent(name, 0, agent.served, kinds=agent.kinds)
+        for name, agent in work.counted(queue.turns.waiting.items(), 2)
+    }
+    agents.load_all_holdings(state, fresh)
+    for name, agent in work.counted(queue.turns.waiting.items(), _ROW_COST):
+        if (fresh[name].amounts, agents.compute_turn(state, fresh[name])) != (
+            agent.amounts,
+            agent.turn,
+        ):
+            yield f"agent {name} has a stale turn or stale holdings"
+    for bucket in work.counted(queue.buckets.by_key.values(), _ROW_COST):
+        requests = filter(None, map(queue.requests.get, work.counted(bucket.requests, 2)))
+        ranks = [
+            (not each.level, agents.turn_of(state, each.queued), each.queued.request_id)
+            for each in requests
+        ]
+        if ranks and min(ranks)[-1] != bucket.head:
+            yield f"request {bucket.head} heads its bucket out of turn"
 
 
 def _check_reservation_groups(state: State) -> Iterator[str]:

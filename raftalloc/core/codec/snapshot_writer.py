@@ -205,6 +205,8 @@ def _capture_sections(
         sections["implicit_quotas"] = _encode_now([quotas.is_collecting, last_used_ms])
     if (searches := state.queue.search_budget).counts:
         sections["start_searches"] = _encode_now([searches.second, sorted(searches.counts.items())])
+    if services := state.queue.turns.services():
+        sections["agent_services"] = _encode_long_list(services)
     if quotas.overruns:
         sections["overruns"] = _encode_now(sorted(map(list, quotas.overruns.items())))
     if quotas.bursts:

@@ -12,8 +12,9 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare import contested, nominal
 from raftalloc.core.fairshare.drf import affected_requests, ranking_quota
-from raftalloc.core.fairshare.hierarchy import is_flat, is_group
+from raftalloc.core.fairshare.hierarchy import is_group
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
     Promised,
@@ -23,6 +24,7 @@ from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
 from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
+from raftalloc.core.scheduler.order.ranking import has_one_rank
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.buckets import UNKNOWN
 from raftalloc.core.state.queue.plans import kind_of
@@ -118,6 +120,7 @@ def on_pools_changed(state: State) -> None:
     """Handle a change to the suppliers that requests may use."""
     _drop_feasibility(state)
     state.caches.backfill_key = None
+    state.caches.shares.clear()
     state.planned_starts.mark_all_unchecked()
     wake_all(state)
 
@@ -214,6 +217,8 @@ def on_capacity_charged(
     """Handle an allocation that takes (+1) or returns (-1) capacity."""
     if sign < 0:
         state.freed.rows.update(suppliers)
+    if state.pools.by_tenant:
+        _on_pools_charged(state, suppliers)
     if not (state.caches.timelines or state.planned_starts.by_id or state.caches.spare.size):
         return
     if state.allocations.get(row, "reservation_id"):
@@ -223,6 +228,14 @@ def on_capacity_charged(
     ends_ms = state.allocations.get(row, "ends_ms")
     for supplier in suppliers if sign > 0 else ():
         state.planned_starts.mark_unchecked(state.fleet.ids[supplier], ends_ms)
+
+
+def _on_pools_charged(state: State, suppliers: Iterable[int]) -> None:
+    """Handle a change to the usage of dedicated pools, which need not be that of their owners."""
+    for supplier in suppliers if state.rules.contested_shares else ():
+        if supplier >= 0 and (owners := contested.pool_owners(state, supplier)):
+            state.caches.shares.invalidate(owners)
+            on_order_changed(state)
 
 
 def on_quota_charged(state: State, quota: int, sign: int) -> None:
@@ -320,12 +333,15 @@ def on_booking_changed(
     if is_open:
         on_quota_charged(state, quota, sign)
         on_order_changed(state)
+        if state.pools.by_tenant:
+            _on_pools_charged(state, rows)
 
 
 # The queue
 
 
 def on_queued(state: State, queued: Queued) -> None:
+    _on_requests_changed(state, queued.request_id)
     if queued.reservation_id:
         state.reservations.has_sharing_changed = True
     elif state.reservations.any_upcoming() or state.has_plans or state.has_budgets:
@@ -334,11 +350,21 @@ def on_queued(state: State, queued: Queued) -> None:
 
 
 def before_dequeue(state: State, request_id: int) -> None:
+    _on_requests_changed(state, request_id)
     state.caches.unplannable.pop(request_id, None)
     state.reservations.has_sharing_changed = True
     plans = state.planned_starts
     if len(plans.by_id) > len(plans.claims) and _lends_rank(state, request_id):
         wake_all_soon(state)
+
+
+def _on_requests_changed(state: State, request_id: int) -> None:
+    """Handle a pending request that is new or about to leave. Ranks depend on which buckets exist."""
+    queue = state.queue
+    if len(queue.buckets.at(queue.requests[request_id].slot).requests) == 1:
+        state.caches.shares.is_contest_stale = True
+        if nominal.ranks_by_nominal(state):
+            on_order_changed(state)
 
 
 def _lends_rank(state: State, request_id: int) -> bool:
@@ -381,8 +407,8 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
     """
     if not state.planned_starts.by_id:
         return
-    if agent_type and state.queue.buckets.agent_type_count() == 1 and is_flat(state):
-        return  # All pending requests share one type, so their order is unchanged.
+    if agent_type and has_one_rank(state):
+        return
     if state.rules.overdue_holds and state.queue.settings.reclaim != NO_RECLAIM:
         agent_type = ""  # An owner that begins to borrow yields to guaranteed requests.
     plans = state.planned_starts
@@ -390,6 +416,22 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
     owners = filterfalse(firm.__contains__, plans.by_id)
     for request_id in affected_requests(state, agent_type, owners) if agent_type else owners:
         _wake_plan(state, request_id)
+
+
+def on_reordered(state: State) -> None:
+    """Handle a change of order other than that of the quota which a grant or release is charged to."""
+    state.freed.reorder_count += 1
+    on_order_changed(state)
+
+
+def after_event(state: State) -> None:
+    """Retry the requests behind planned starts if a kind has become contested, or no longer is."""
+    shares = state.caches.shares
+    if shares.is_contest_stale:
+        contested.refresh(state)
+    if shares.has_contest_changed:
+        shares.has_contest_changed = False
+        on_reordered(state)
 
 
 def _may_reorder(state: State, quota: int) -> bool:

@@ -1,5 +1,6 @@
 """Fair-share calculations over the quota tree.
 
 Start with `drf`, which ranks agent types by current usage. `fair_tree` ranks them by historical
-usage, and `entitlement` computes each quota's max-min fair amount.
+usage, and `contested` selects the usage that both count. `nominal` ranks requests before their shares
+do, and `agents` after. `entitlement` computes each quota's max-min fair amount.
 """

@@ -3,7 +3,7 @@
 Borrowers are compared by Kueue's dominant resource share (`pkg/cache/scheduler/fair_sharing.go`),
 as an exact fraction: the maximum over kinds of usage above nominal quota, divided by the parent's
 potential capacity and by the weight. A quota that borrows nothing has share 0. Two zero-weight
-quotas are compared unweighted.
+quotas are compared unweighted. As in the queue order, only contested usage counts (see `contested`).
 
 Two agent types are compared where their paths from the root diverge. Usage charged directly to a
 group counts as an extra child of weight 1. The children of `default` count as top-level quotas
@@ -20,6 +20,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare import contested
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
 from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns
@@ -118,10 +119,28 @@ class BorrowingOverlay:
         lender = row if is_direct else self._state.quotas.parents[row]
         kinds = self._state.kinds.supplied_columns()
         over = [(kind, amount) for kind in kinds if (amount := self.borrowed(position, kind)) > 0]
+        if over and self._state.rules.contested_shares:
+            over = self._select_contested(position, over)
         return max_share(
             (amount * WEIGHT_ONE, (self._potential(lender, kind) or amount) * weight)
             for kind, amount in over
         )
+
+    def _select_contested(self, position: TreePosition, over: Parts) -> list[tuple[int, int]]:
+        """Take uncontested kinds, and dedicated pools beyond the nominal, out of borrowed amounts."""
+        state = self._state
+        row, is_direct = position
+        user = ~row if is_direct else row
+        over = [each for each in over if contested.counts_kind(state, user, each[0])]
+        if is_direct or not state.pools.by_tenant:
+            return over
+        in_pools = contested.pool_usage(state, row)
+        nominal = state.quotas.lending.quota[row]
+        left = (
+            (kind, amount - max(0, in_pools.item(kind) - nominal.item(kind)))
+            for kind, amount in over
+        )
+        return [(kind, amount) for kind, amount in left if amount > 0]
 
     def _potential(self, row: int, kind: int) -> int:
         """Return a quota's headroom in an idle tree, or fleet capacity if unbounded."""

@@ -1,8 +1,9 @@
 """Hierarchical Dominant Resource Fairness (DRF; Ghodsi et al., NSDI'11, section 4).
 
 A quota's dominant share is the largest fraction of any fleet resource charged to its subtree (used,
-or held by open reservations), divided by its weight. Agent types are compared level by level from
-the root. Children of `root` and `default` have one level, so plain DRF applies among them. Usage
+or held by open reservations), divided by its weight. Only the usage that `contested` selects counts.
+Agent types are compared level by level from the root.
+Children of `root` and `default` have one level, so plain DRF applies among them. Usage
 charged directly to a group counts as an extra child of weight 1.
 
 A group's share is not the sum of its members: a member holding every GPU would starve a sibling
@@ -12,6 +13,8 @@ d, with usage as a fraction of the fleet:
 
     capped[k] = sum over members of min(usage[k], M * member weight)
     share(group) = max(sum over members of usage[d], max over k of capped[k]) / weight
+
+No kind counts for more than the group's own contested usage of it.
 
 The requested kind counts in full, so a group cannot get ahead by having many small members. Two
 departures from the paper make the order total and a function of the state alone:
@@ -27,12 +30,13 @@ are cached, and a grant invalidates only its own top-level subtree.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cmp_to_key
 from itertools import accumulate
 
-from raftalloc.core.fairshare import fair_tree
+from raftalloc.core.fairshare import contested, fair_tree
 from raftalloc.core.fairshare.hierarchy import (
+    blended_unit,
     blended_usage,
     dominant_share,
     is_flat,
@@ -48,6 +52,7 @@ from raftalloc.core.state.quotas.shares import (
     Share,
     SharePath,
     compare_share_paths,
+    is_less,
     max_share,
 )
 from raftalloc.core.state.quotas.tree import ROOT
@@ -65,14 +70,20 @@ def quota_share(state: State, agent_type: str) -> Share:
     row = state.quotas.row(agent_type)
     if row < 0:
         return ZERO_SHARE
+    if state.caches.shares.is_contest_stale:
+        contested.refresh(state)
     cached = state.caches.shares.by_row.get(row)
     if cached is None:
-        held = blended_usage(state, row)
+        held = _counted_usage(state, row, blended_usage(state, row))
         weight = state.quotas.weights[row]
         cached = state.caches.shares.by_row[row] = dominant_share(
             state, held, weight, usage_scale(state)
         )
     return cached
+
+
+def _counted_usage(state: State, row: int, usage: dict[int, int]) -> dict[int, int]:
+    return contested.counted_usage(state, row, usage, blended_unit(state))
 
 
 def display_share(state: State, agent_type: str) -> Share:
@@ -86,6 +97,8 @@ def share_levels(state: State, requester: Requester) -> SharePath:
     """Return a requester's share at each level of the tree, from the top down."""
     name, kind = requester
     row = state.quotas.row(name)
+    if state.caches.shares.is_contest_stale:
+        contested.refresh(state)
     if state.queue.uses_fair_tree():
         return fair_tree.share_levels(state, row)
     if row < 0:
@@ -116,7 +129,8 @@ def named_levels(state: State, requester: Requester) -> list[tuple[str, Share]]:
 def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
     row, *above = path
     if is_group(state, row):
-        share = dominant_share(state, _direct_usage(state, row), WEIGHT_ONE, usage_scale(state))
+        direct = _counted_usage(state, ~row, _direct_usage(state, row))
+        share = dominant_share(state, direct, WEIGHT_ONE, usage_scale(state))
         above = path
     else:
         share = quota_share(state, state.quotas.names[row])
@@ -152,9 +166,11 @@ def _get_group(state: State, row: int) -> Group:
     if cached is None:
         weight = state.quotas.weights[row]
         totals = state.fleet.totals
-        cached = state.caches.shares.groups[row] = build_group(
-            weight, _members(state, row), totals, usage_scale(state)
-        )
+        group = build_group(weight, _members(state, row), totals, usage_scale(state))
+        usage = blended_usage(state, row)
+        if (counted := _counted_usage(state, row, usage)) != usage:
+            group = replace(group, counted=counted)
+        cached = state.caches.shares.groups[row] = group
     return cached
 
 
@@ -291,26 +307,35 @@ class KindUsage:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A quota's weight, in thousandths, and its members' usage by kind."""
+    """A quota's weight, in thousandths, its members' usage by kind, and how much counts if not all."""
 
     weight: int
     columns: dict[int, KindUsage]
+    counted: dict[int, int] | None = None
 
     def share(self, requester_share: Share, kind: int) -> Share:
         """Return the group's share for a requester with this share and dominant kind."""
-        return max_share(self._shares(requester_share, kind))
+        return max_share(self._limit(*each) for each in self._shares(requester_share, kind))
 
-    def _shares(self, requester_share: Share, kind: int) -> Iterator[Share]:
+    def _limit(self, kind: int, share: Share) -> Share:
+        if self.counted is None:
+            return share
+        if kind not in self.counted:
+            return ZERO_SHARE
+        most = self.counted[kind] * WEIGHT_ONE, self.columns[kind].total * self.weight
+        return most if is_less(most, share) else share
+
+    def _shares(self, requester_share: Share, kind: int) -> Iterator[tuple[int, Share]]:
         numerator, denominator = requester_share
         for column_kind, column in self.columns.items():
             if column_kind == kind or not denominator:
-                yield column.held * WEIGHT_ONE, column.total * self.weight
+                yield column_kind, (column.held * WEIGHT_ONE, column.total * self.weight)
                 continue
             cut = column.first_above(requester_share)
             held = column.amount_prefix_sums[cut] * WEIGHT_ONE * denominator
             held += numerator * column.total * column.weight_suffix_sums[cut]
             if held:
-                yield held, denominator * column.total * self.weight
+                yield column_kind, (held, denominator * column.total * self.weight)
 
 
 def build_group(weight: int, members: Iterable[Member], totals: list[int], unit: int) -> Group:

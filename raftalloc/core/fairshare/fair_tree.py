@@ -9,7 +9,8 @@ This module gets the same order by comparing U / S lexicographically from the ro
 user tied with groups continues with the levels of their best member.
 
 U uses the dominant resource, which matches Slurm for one kind and avoids charging twice for a task
-that is heavy in two. Usage charged directly to a group counts as an extra child of weight 1.
+that is heavy in two. Usage charged directly to a group counts as an extra child of weight 1. Only
+the usage that `contested` selects counts towards U.
 
 Sources: Slurm's doc/html/fair_tree.shtml and doc/html/classic_fair_share.shtml.
 """
@@ -21,12 +22,14 @@ from functools import cmp_to_key
 from itertools import pairwise
 from typing import Final
 
+from raftalloc.core.fairshare import contested
 from raftalloc.core.fairshare.hierarchy import (
     dominant_share,
     historical_usage,
     is_group,
     member_rows,
     ranking_path,
+    top_rows,
 )
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.state.quotas.shares import (
@@ -36,8 +39,8 @@ from raftalloc.core.state.quotas.shares import (
     compare_share_paths,
     is_less,
 )
-from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
-from raftalloc.core.state.quotas.usage_history import FIXED_ONE, power_of_two
+from raftalloc.core.state.quotas.tree import ROOT
+from raftalloc.core.state.quotas.usage_history import FIXED_ONE, Amounts, power_of_two
 from raftalloc.core.state.root import State
 
 LAST: Final[Share] = (1, 0)
@@ -49,6 +52,8 @@ Member = tuple[int, int]
 
 def share_levels(state: State, row: int) -> SharePath:
     """Return U / S at each level down to an agent type. `row` is -1 for an unknown type."""
+    if state.caches.shares.is_contest_stale:
+        contested.refresh(state)
     levels = tuple(_level(state, member) for member in _path_from_root(state, row)) or (ZERO_SHARE,)
     return levels + _best_member_levels(state, _tied_groups(state, levels))
 
@@ -61,7 +66,7 @@ def named_levels(state: State, row: int) -> list[tuple[str, Share]]:
 
 def historical_share(state: State, row: int) -> Share:
     """Return a subtree's dominant historical usage as a fraction of the fleet."""
-    return _subtree_usage(state, row) if row >= 0 else ZERO_SHARE
+    return _counted_usage(state, row) if row >= 0 else ZERO_SHARE
 
 
 def display_factors(state: State) -> dict[str, int]:
@@ -71,7 +76,7 @@ def display_factors(state: State) -> dict[str, int]:
         return {}
     if state.queue.uses_fair_tree():
         return fair_tree_factors(state)
-    rows = [row for row in quotas.rows_in_order() if quotas.names[row] not in (ROOT, DEFAULT)]
+    rows = [row for row in quotas.rows_in_order() if row not in top_rows(state)]
     return {quotas.names[row]: classic_factor(state, row) for row in rows}
 
 
@@ -120,9 +125,7 @@ def _level(state: State, member: Member) -> Share:
     weight = WEIGHT_ONE if parent == row else state.quotas.weights[row]
     if not weight:
         return LAST
-    numerator, denominator = (
-        _direct_usage(state, row) if parent == row else _subtree_usage(state, row)
-    )
+    numerator, denominator = _counted_usage(state, ~row if parent == row else row)
     if not numerator:
         return ZERO_SHARE
     total, total_scale = _subtree_usage(state, parent)
@@ -146,12 +149,31 @@ def _direct_usage(state: State, row: int) -> Share:
     """Return the dominant historical usage charged directly to a quota, cached."""
     cached = state.caches.shares.historical.get(~row)
     if cached is None:
-        amounts, scale = historical_usage(state, row)
-        for child in member_rows(state, row):
-            for kind, amount in historical_usage(state, child)[0].items():
-                amounts[kind] -= amount
+        amounts, scale = _direct_amounts(state, row)
         cached = state.caches.shares.historical[~row] = dominant_share(
             state, amounts, WEIGHT_ONE, scale
+        )
+    return cached
+
+
+def _direct_amounts(state: State, row: int) -> tuple[Amounts, int]:
+    amounts, scale = historical_usage(state, row)
+    for child in member_rows(state, row):
+        for kind, amount in historical_usage(state, child)[0].items():
+            amounts[kind] -= amount
+    return amounts, scale
+
+
+def _counted_usage(state: State, row: int) -> Share:
+    """Return the dominant contested usage of a subtree, or with `~row` of a quota itself, cached."""
+    if state.caches.shares.is_contest_stale:
+        contested.refresh(state)
+    cached = state.caches.shares.counted.get(row)
+    if cached is None:
+        amounts, scale = historical_usage(state, row) if row >= 0 else _direct_amounts(state, ~row)
+        counted = contested.counted_usage(state, row, amounts, scale)
+        cached = state.caches.shares.counted[row] = dominant_share(
+            state, counted, WEIGHT_ONE, scale
         )
     return cached
 

@@ -1,7 +1,7 @@
 """The shape and usage of the quota tree, as used for fair-share ordering.
 
 `root` does not compete, and `default` is transparent: its children compete directly with the
-top-level quotas.
+top-level quotas. With the rule `contested_shares`, a nominal quota of its own makes it an ordinary group.
 """
 
 from __future__ import annotations
@@ -17,42 +17,46 @@ from raftalloc.core.state.quotas.usage_history import Amounts
 from raftalloc.core.state.root import State
 
 
+def top_rows(state: State) -> tuple[int, ...]:
+    """Return the quotas that do not compete: `root`, and usually `default`."""
+    quotas = state.quotas
+    default = quotas.row(DEFAULT)
+    is_configured = default in quotas.lending.configured_rows and state.rules.contested_shares
+    if is_configured and quotas.lending.nominal[default].max() > 0:
+        return (quotas.row(ROOT),)
+    return quotas.row(ROOT), default
+
+
 def ranking_path(state: State, row: int) -> Iterator[int]:
     """Yield the quotas that determine a rank, from `row` up to the top level."""
-    quotas = state.quotas
-    root = quotas.row(ROOT)
-    default = quotas.row(DEFAULT)
-    if row in (root, default):
+    top = top_rows(state)
+    if row in top:
         yield row
         return
-    for ancestor in quotas.chain(row):
-        if ancestor not in (root, default):
+    for ancestor in state.quotas.chain(row):
+        if ancestor not in top:
             yield ancestor
 
 
 def member_rows(state: State, row: int) -> Iterator[int]:
     """Yield a quota's children, replacing `default` with its own children."""
-    default = state.quotas.row(DEFAULT)
+    top = top_rows(state)
     for child in state.quotas.child_rows.get(row, ()):
-        if child == default:
-            yield from state.quotas.child_rows.get(default, ())
+        if child in top:
+            yield from state.quotas.child_rows.get(child, ())
         else:
             yield child
 
 
 def is_flat(state: State) -> bool:
     """Return whether the tree has no groups, so that one level of shares decides."""
-    quotas = state.quotas
-    root = quotas.row(ROOT)
-    default = quotas.row(DEFAULT)
-    groups = len(quotas.child_rows) - (root in quotas.child_rows) - (default in quotas.child_rows)
-    return groups == 0
+    child_rows = state.quotas.child_rows
+    return len(child_rows) == sum(map(child_rows.__contains__, top_rows(state)))
 
 
 def is_group(state: State, row: int) -> bool:
-    """Return whether a quota has children and is neither `root` nor `default`."""
-    quotas = state.quotas
-    return row in quotas.child_rows and row not in (quotas.row(ROOT), quotas.row(DEFAULT))
+    """Return whether a quota has children and competes."""
+    return row in state.quotas.child_rows and row not in top_rows(state)
 
 
 def current_usage(state: State, row: int) -> Amounts:
@@ -107,6 +111,14 @@ def usage_scale(state: State) -> int:
     if not state.queue.settings.past_weight or not history.enabled:
         return 1
     return WEIGHT_ONE * history.weight(history.next_sample_ms())
+
+
+def blended_unit(state: State) -> int:
+    """Return the `blended_usage` of holding one canonical unit for ever."""
+    scale = usage_scale(state)
+    return (
+        1 if scale == 1 else scale // WEIGHT_ONE * (WEIGHT_ONE + state.queue.settings.past_weight)
+    )
 
 
 def dominant_share(state: State, amounts: Amounts, weight: int, scale: int) -> Share:

@@ -16,6 +16,7 @@ from raftalloc.core.encoding.blocks import MixedRecords, map_string_indices
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner, tenant_guard
+from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_releases
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.fastpath.kernel_call import KernelCall
@@ -51,6 +52,9 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         is_slow |= has_gpus(state, rows)
     if state.templates.watched:
         is_slow |= tenant_guard.is_watched(state, rows)
+    waiting = WaitingHolders(state, rows) if state.queue.turns.waiting else None
+    if waiting:
+        is_slow |= waiting.moves_head(waiting.of_releases)
     rows = rows[: np.flatnonzero(is_slow).min(initial=len(rows))]
     if len(rows) < runner.RUN_MIN:
         return 0
@@ -70,6 +74,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     done = KernelCall(state, inputs, outputs, kernel_arrays.EMPTY_GUARD).apply(0, len(rows))
     assert done == len(rows), "the kernel rejected an eligible release"
     quota_guard.reconcile(state, deltas, done)
+    if waiting:
+        waiting.apply(0, done)
     strings = EventStrings((LEASE_EXPIRED, DURATION_ENDED))
     duration_ended = (outputs.released_ends_ms > 0) & (outputs.released_ends_ms <= state.now_ms)
     reasons = duration_ended.astype(np.int64)

@@ -2,7 +2,8 @@
 
 Under fair sharing every grant and release can change the order. However, DRF shares are monotonic in
 usage at every level of the quota tree. If A's share after all of a run's grants is below B's after
-all of its releases, then A ranks ahead of B throughout the run.
+all of its releases, then A ranks ahead of B throughout the run. There are no bounds for ranks by nominal
+quota, nor for a run that changes which kinds are contested.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare import drf
+from raftalloc.core.fairshare import contested, drf, nominal
+from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.state.queue.agent_turns import FIRST_TURN
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.quotas.shares import ShareCache, SharePath, compare_share_paths
 from raftalloc.core.state.root import State
@@ -57,18 +60,17 @@ class OrderBounds:
     def behind_all(self, others: list[Queued]) -> Callable[[int, int], bool]:
         """Return a test of whether a new request certainly ranks behind all of `others`.
 
-        They are pending, and so win ties by arrival.
+        They are pending, and so win ties of both share and turn by arrival.
         """
         state = self._state
         if any(other.behind for other in others):
             return lambda _quota, _priority: False
         classes = list(map(self._pending_class, others))
         lowest = min(classes)
-        rivals = {
-            ranking.requester_key(state, other): None
-            for other, own_class in zip(others, classes, strict=True)
-            if own_class == lowest
-        }
+        rivals: dict[drf.Requester, list[Queued]] = {}
+        for other, own_class in zip(others, classes, strict=True):
+            if own_class == lowest:
+                rivals.setdefault(ranking.requester_key(state, other), []).append(other)
         has_subpriority = any(other.terms.subpriority for other in others)
         highest: list[tuple[SharePath, drf.Requester]] = []
         if self._has_monotonic_shares:
@@ -80,15 +82,34 @@ class OrderBounds:
             own = (state.quotas.names[quota], drf.ANY_KIND)
             if new_class != lowest or has_subpriority:
                 return new_class < lowest
-            if new_class == OVERDUE or not state.queue.uses_shares() or list(rivals) == [own]:
+            if new_class == OVERDUE or not state.queue.uses_shares():
+                return True
+            if nominal.ranks_by_nominal(state) or not self._loses_ties(quota, rivals.get(own, [])):
+                return False
+            if list(rivals) == [own]:
                 return True
             if not highest:
                 return False
             rival = next(share for share, requester in highest if requester != own)
             least = self._new_shares(self._min_usage_state, quota)
-            return all(compare_share_paths(share, rival) >= 0 for share in least)
+            order = min(compare_share_paths(share, rival) for share in least)
+            return order > 0 or (order == 0 and self._loses_ties(quota, others))
 
         return is_behind
+
+    def _loses_ties(self, quota: int, others: list[Queued]) -> bool:
+        """Return whether no new request of a quota can have an earlier turn than any of `others`."""
+        for other in others:
+            agent = self._state.queue.requests[other.request_id].agent
+            if agent is None:
+                return True
+            numbers = self._holders.of_grants
+            stays_first = agent.turn == FIRST_TURN and agent.number not in self._holders.agents
+            if not (
+                stays_first or (numbers[self._run.inputs.quotas == quota] == agent.number).all()
+            ):
+                return False
+        return True
 
     def slots_within(self, depth: int) -> Iterator[int]:
         """Yield the buckets that may be among the first `depth` that backfill counts."""
@@ -97,7 +118,7 @@ class OrderBounds:
         mask = buckets.all_slots()
         slots = np.flatnonzero(mask)
         work.spend(100 + len(slots) // 10)
-        if state.queue.has_subpriorities():
+        if state.queue.has_subpriorities() or nominal.ranks_by_nominal(state):
             yield from slots.tolist()
             return
         ids = buckets.head[slots]
@@ -106,19 +127,29 @@ class OrderBounds:
         if state.queue.uses_shares():
             numbers = ranking.requester_numbers(state, mask)[slots]
             requesters = np.where(classes < OVERDUE, numbers, -1)
-        earliest, latest = self._rank_bounds(requesters) - classes * ranking.RANKS_PER_CLASS
+        agents = buckets.agent[slots]
+        tiers = self._rank_bounds(requesters) - classes * ranking.RANKS_PER_CLASS
+        earliest, latest = tiers * (len(slots) + 2) + self._turn_bounds(agents)
         in_order = np.lexsort((ids, latest))[: planning.BUCKET_SCAN_MAX].tolist()
         counted = (each for each in in_order if planning.always_counts(state, slots.item(each)))
         found = np.arange(len(slots))
         for last in islice(counted, depth - 1, depth):
             found = np.flatnonzero(earliest - (ids <= ids[last]) < latest[last])
-        # The buckets of one class and requester keep their order, whatever its share does.
-        counts: Counter[tuple[int, int]] = Counter()
+        # The buckets of one class, requester and agent keep their order, whatever its share does.
+        counts: Counter[tuple[int, int, int]] = Counter()
         for each in work.counted(found[ids[found].argsort(kind="stable")].tolist(), 2):
-            group = classes.item(each), requesters.item(each)
+            group = classes.item(each), requesters.item(each), agents.item(each)
             if counts[group] < depth:
                 counts[group] += planning.always_counts(state, slots.item(each))
                 yield slots.item(each)
+
+    def _turn_bounds(self, agents: Column) -> Column:
+        """Return the lowest and highest rank by turn of each agent number, shape `(2, agents)`."""
+        bounds = np.zeros((2, len(agents)), np.int64)
+        if len(self._state.queue.turns.waiting) > 1 and len(agents):
+            bounds[:] = 1 + ranking.refine_by_turn(self._state, bounds[0], agents)
+            bounds[:, np.isin(agents, list(self._holders.agents))] = [[0], [len(agents) + 1]]
+        return bounds
 
     def _rank_bounds(self, numbers: Column) -> Column:
         """Return the lowest and highest share rank of each requester, shape `(2, numbers)`."""
@@ -128,7 +159,8 @@ class OrderBounds:
         shares: list[tuple[SharePath, int | slice, int]] = []
         for number in work.counted(distinct, 20):
             requester = ranking.decode_requester(state, number)
-            if drf.ranking_quota(state, requester[0]) not in self._changed_quotas:
+            is_changed = drf.ranking_quota(state, requester[0]) in self._changed_quotas
+            if not (is_changed or self.shifts_other_shares):
                 shares.append((drf.share_levels(state, requester), slice(2), number))
             elif self._has_monotonic_shares:
                 shares.append((drf.share_levels(self._min_usage_state, requester), 0, number))
@@ -157,14 +189,51 @@ class OrderBounds:
     @cached_property
     def _has_monotonic_shares(self) -> bool:
         """Whether the order uses shares that are monotonic in usage, unlike historical ones."""
-        if sum(self._run.inputs.amounts.tolist()) > FLEET_AMOUNT_MAX:
-            return False  # The amounts are still unchecked, and their sum could overflow int64.
         queue = self._state.queue
         return (
             queue.uses_shares()
             and not queue.uses_fair_tree()
             and not self._state.quotas.history.enabled
+            and not nominal.ranks_by_nominal(self._state)
+            and not self._may_overflow
+            and not self.shifts_other_shares
         )
+
+    @cached_property
+    def shifts_other_shares(self) -> bool:
+        """Whether the run may change the share of a quota whose usage it does not change."""
+        if not self._state.rules.contested_shares:
+            return False
+        if self._may_overflow or self._releases_in_foreign_pool:
+            return True
+        states = self._min_usage_state, self._state, self._max_usage_state
+        fewest, current, most = map(contested.sole_users, states)
+        return any(contested.changes_shares(self._state, current, each) for each in (fewest, most))
+
+    @cached_property
+    def _may_overflow(self) -> bool:
+        """Whether the sum of the amounts, which are still unchecked, could overflow int64."""
+        return sum(self._run.inputs.amounts.tolist()) > FLEET_AMOUNT_MAX
+
+    @cached_property
+    def _releases_in_foreign_pool(self) -> bool:
+        """Whether the run may end work that was in a pool before it was dedicated to another quota."""
+        state = self._state
+        if not (
+            state.rules.contested_shares and state.pools.by_tenant and len(self._released_rows)
+        ):
+            return False
+        rows, _, _, suppliers, _ = state.allocations.all_parts(self._released_rows)
+        quotas = state.allocations.table.columns["quota"][rows].astype(np.int64)
+        for key in work.counted(np.unique(quotas << 32 | suppliers).tolist(), 2):
+            owners = contested.pool_owners(state, key & 0xFFFFFFFF)
+            if owners and not state.quotas.in_subtree(key >> 32, owners[0]):
+                return True
+        return False
+
+    @cached_property
+    def _holders(self) -> WaitingHolders:
+        return WaitingHolders.of_run(self._state, self._run)
 
     @cached_property
     def _released_rows(self) -> Column:

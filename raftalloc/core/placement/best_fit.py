@@ -24,7 +24,7 @@ from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.model.quantities import GPU, KINDS_MAX, NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.pools import prefers_dedicated, ready_providers, shared_rows
 from raftalloc.core.placement.timeline import spare_table
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
@@ -133,11 +133,13 @@ def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
     # Elastic nodes are those that the autoscaler added. Avoiding them lets their pools shrink.
     prefers_fixed = state.rules.adaptive_scaling and fleet.is_elastic.any()
     spares_gpus = avoids_gpu_nodes(state, demand)
-    if not (prefers_fixed or spares_gpus or fleet.has_taints(soft=True)):
+    is_dedicated_first = prefers_dedicated(state, demand)
+    if not (prefers_fixed or spares_gpus or is_dedicated_first or fleet.has_taints(soft=True)):
         return tiers, 1
     taints = fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
-    # Fewer untolerated soft taints rank first. Then come nodes without GPUs, and then fixed nodes.
-    ranks = 4 * taints + 2 * (gpu_nodes(state) & spares_gpus) + (fleet.is_elastic & prefers_fixed)
+    # Fewer untolerated soft taints rank first. Then come dedicated nodes, those without GPUs, and fixed ones.
+    ranks = 8 * taints + 4 * (shared_rows(state) & is_dedicated_first)
+    ranks += 2 * (gpu_nodes(state) & spares_gpus) + (fleet.is_elastic & prefers_fixed)
     # Renumber the ranks without gaps: ranks 0, 2 and 5 become tiers 0, 1 and 2.
     distinct_ranks, tiers[is_open] = np.unique(ranks[is_open], return_inverse=True)
     assert len(distinct_ranks) <= CLOSED, "nodes have more soft taints than the API accepts"

@@ -1,9 +1,9 @@
 """Place one member: choose providers, then filter, score and select a node.
 
 1. `filters` keeps the nodes on which the member fits now.
-2. `choose_node` prefers the fewest violations of soft rules, then nodes without GPUs (see
-   `avoids_gpu_nodes`), then (with the rule `adaptive_scaling`) fixed nodes over those that the autoscaler
-   added, and then the lowest cost from `scorers`.
+2. `choose_node` prefers the fewest violations of soft rules, then the requester's dedicated pools, then
+   nodes without GPUs (see `avoids_gpu_nodes`), then (with the rule `adaptive_scaling`) fixed nodes over
+   those that the autoscaler added, and then the lowest cost from `scorers`.
 3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
    dropped and step 2 repeats.
 
@@ -12,11 +12,13 @@ So the selected rows have capacity for the member's whole duration. For the defa
 
 If nodes report GPUs in use without an allocation, the search first runs without those GPUs.
 
-Among providers, `worst_fit` and `spread` choose the one with the most free capacity, `first_fit`
-the first, and other policies the one with the least.
+Dedicated providers come first too. Then `worst_fit` and `spread` choose the one with the most free
+capacity, `first_fit` the first, and other policies the one with the least.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Mask
@@ -32,7 +34,7 @@ from raftalloc.core.placement.lookahead import (
     fit_for_duration,
     free_until,
 )
-from raftalloc.core.placement.pools import usable_providers
+from raftalloc.core.placement.pools import prefers_dedicated, shared_rows, usable_providers
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
 from raftalloc.core.state.root import State
@@ -124,6 +126,8 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
     violations = count_soft_violations(state, capacity, demand, rows)
     if violations is not None:
         rows = rows[violations == violations.min()]
+    if prefers_dedicated(state, demand) and not (is_shared := shared_rows(state)[rows]).all():
+        rows = rows[~is_shared]
     if avoids_gpu_nodes(state, demand) and not (has_gpus := gpu_nodes(state)[rows]).all():
         rows = rows[~has_gpus]
     # `managed` holds the nodes that the autoscaler has ordered.
@@ -139,10 +143,29 @@ def choose_provider(
 ) -> int:
     """Return the provider row for a kind, or -1. Providers are few, so a loop suffices."""
     work.spend()
+    rows = usable_providers(state, demand, column)
+    if prefers_dedicated(state, demand):
+        dedicated = [row for row in rows if not shared_rows(state)[row]]
+        if (
+            best := _best_provider(state, capacity, demand, dedicated, column, amount, end_ms)
+        ) >= 0:
+            return best
+    return _best_provider(state, capacity, demand, rows, column, amount, end_ms)
+
+
+def _best_provider(
+    state: State,
+    capacity: FreeCapacity,
+    demand: Demand,
+    rows: Sequence[int],
+    column: int,
+    amount: int,
+    end_ms: int,
+) -> int:
     best = -1
     best_free = 0
     policy = demand.policy
-    for row in usable_providers(state, demand, column):
+    for row in rows:
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:
             continue
         # Judge a provider by the least that it has free during the run, not by what is free now.

@@ -52,6 +52,16 @@ def ready_providers(state: State, demand: Demand, column: int) -> list[int]:
     return [row for row in usable_providers(state, demand, column) if state.fleet.is_ready[row]]
 
 
+def prefers_dedicated(state: State, demand: Demand) -> bool:
+    """Return whether a demand has dedicated pools, and fills them before shared nodes and providers."""
+    return bool(demand.admitted) and state.rules.dedicated_first
+
+
+def shared_rows(state: State) -> Mask:
+    """Return a read-only `(rows,)` mask of the nodes and providers outside dedicated pools."""
+    return state.fleet.access_mask(())
+
+
 def template_attributes(pool: PoolSet) -> dict[str, str]:
     """Return the attributes of a pool's new nodes, which include the pool's name."""
     return {**dict(pool.attributes), POOL_ATTRIBUTE: pool.name}

@@ -299,7 +299,9 @@ class _Contest:
             return np.zeros(len(self._slots), np.bool_)
         own = state.queue.requests[self._queued.request_id].slot
         classes = ranking.slot_classes(state)
-        peers: Mask = ((classes == classes[own]) & (types != types[own]))[self._slots]
+        # Agents of one type compete too, if they take turns.
+        is_other = (types != types[own]) | (len(state.queue.turns.waiting) > 1)
+        peers: Mask = ((classes == classes[own]) & is_other)[self._slots]
         if any(each.what != FREE for each in self._fleet_changes):
             return peers  # New capacity changes every share.
         top = (quotas.row(ROOT), quotas.row(DEFAULT))

@@ -112,7 +112,8 @@ def _stays_below_ceilings(state: State, slots: Column, rows: list[int]) -> Mask:
     plans_by_row = [_respected_plans(state, row) for row in rows]
     owner_ids = [plan.event.request_id for plans in plans_by_row for plan in plans]
     owner_slots = np.array([requests[owner_id].slot for owner_id in owner_ids], np.int64)
-    tiers = ranking.slot_tiers(state, np.concatenate([slots, owner_slots]))
+    ranked_ids = np.concatenate([buckets.head[slots], np.array(owner_ids, np.int64)])
+    tiers = ranking.request_tiers(state, np.concatenate([slots, owner_slots]), ranked_ids)
     owner_tiers = dict(zip(owner_ids, tiers[len(slots) :].tolist(), strict=True))
     tiers = tiers[: len(slots)]
 

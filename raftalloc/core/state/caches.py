@@ -44,6 +44,7 @@ class FreedResources:
             the rule `prompt_wakeups`, `wake_all_soon` retries at once only until then. Without
             `full_burst_refill`, `settle` calls `refill_wait.restore_blockers` before that pass.
         previous_entry_ms: The cluster time before this entry, to tell what the clock alone has changed.
+        reorder_count: Incremented by `invalidation.on_reordered`, so that a pass in progress notices.
     """
 
     everything: bool = True
@@ -54,6 +55,7 @@ class FreedResources:
     next_entry: bool = False
     is_entry_start: bool = False
     previous_entry_ms: int = 0
+    reorder_count: int = 0
 
     def any(self) -> bool:
         """Return whether an admission pass is needed."""

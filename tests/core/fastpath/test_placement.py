@@ -153,13 +153,32 @@ def test_a_pool_confines_nodes_and_providers():
         node("open", cpu=20),
         node("own", cpu=10, attributes=in_pool("own")),
         provider("open-api", api_quota=10),
-        provider("own-api", api_quota=20, attributes=in_pool("own")),
+        provider("own-db", db_connections=20, attributes=in_pool("own")),
     )
     assert replicas.places(
         allocate("a", cpu=1, api_quota=1),
-        allocate("owner", cpu=1, api_quota=1),
-        allocate("owner", cpu=1, api_quota=1, terms=PlacementSpec(pool="own")),
-    ) == [("open-api", "open"), ("open-api", "own"), ("own-api", "own")]
+        allocate("owner", cpu=1, db_connections=1),
+        allocate("owner", cpu=1, db_connections=1, terms=PlacementSpec(pool="own")),
+    ) == [("open-api", "open"), ("own", "own-db"), ("own", "own-db")]
+
+
+def test_a_dedicated_pool_fills_before_a_tighter_shared_node():
+    replicas = Replicas(
+        SetPool("own", dedicated_to=("owner",)),
+        node("open", cpu=4),
+        node("own", cpu=10, attributes=in_pool("own")),
+    )
+    assert replicas.places(*[allocate("owner", cpu=4)] * 3) == [("own",), ("own",), ("open",)]
+
+
+def test_a_dedicated_provider_fills_before_a_tighter_shared_one():
+    replicas = Replicas(
+        SetPool("own", dedicated_to=("owner",)),
+        provider("open", api_quota=4),
+        provider("own", api_quota=10, attributes=in_pool("own")),
+    )
+    grants = filter_by_type(replicas.submit([allocate("owner", api_quota=4)] * 3).events, Granted)
+    assert [each.suppliers for each in grants] == [("own",), ("own",), ("open",)]
 
 
 @pytest.mark.slow

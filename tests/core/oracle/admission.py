@@ -42,7 +42,7 @@ def plans_ahead(world: World, source: Source) -> list[events.Promised]:
         plan
         for owner, plan in world.plans.items()
         if owner != own.queued.request_id
-        and (plan.held or world.rank(world.waiting[owner]) < world.rank(own))
+        and (plan.held or world.is_ahead(world.waiting[owner], own))
     ]
 
 

@@ -80,7 +80,7 @@ def check_head_protected(world: World, source: admission.Source) -> None:
         head.queued.request_id not in world.plans
         and head.next_plan_ms <= world.now_ms
         and world.has_searches_left(head.queued.priority)
-        and world.rank(head) < world.rank(admission.as_pending(world, source))
+        and world.is_ahead(head, admission.as_pending(world, source))
         and _depends_only_on_capacity(world, head.queued)
     ):
         assert earliest_start(world, head.queued) is None, f"{head.queued} was overtaken"

@@ -10,6 +10,7 @@ from typing import Any
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
+from tests.core.oracle import fair_share
 from tests.core.oracle.fair_tree import WORST, Ranking
 from tests.core.oracle.usage_history import UsageHistory
 
@@ -37,6 +38,8 @@ class QueueOrder:
     quotas: dict[str, events.QuotaSet]
     rows: dict[str, Any]
     past: UsageHistory
+    newcomer: Queued | None = None
+    """A new request that is being ranked, and so counts as pending."""
     searches: list[tuple[int, int]]
     """The second and the priority of each search for a start."""
 
@@ -65,14 +68,25 @@ class QueueOrder:
         if agent_type not in self.quotas:
             return (Fraction(0),) * DEPTH
         kind = max(demand, key=lambda pair: Fraction(pair[1], self.total(pair[0]) or pair[1]))[0]
-        path = [name for name in self.path(agent_type) if name not in ("root", "default")]
+        path = [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
         if any(node.parent == agent_type for node in self.quotas.values()):
-            levels = [self.dominant_share(self.own_holdings(agent_type), Fraction(1))]
+            held = self.counted(agent_type, self.own_holdings(agent_type), direct=True)
+            levels = [self.dominant_share(held, Fraction(1))]
         else:
-            levels = [self.dominant_share(self.holdings(agent_type), self.weight(path.pop(0)))]
+            held = self.counted(agent_type, self.holdings(agent_type))
+            levels = [self.dominant_share(held, self.weight(path.pop(0)))]
         for group in path:
             levels.insert(0, self.group_share(group, levels[0], kind))
         return (*levels, *[Fraction(0)] * (DEPTH - len(levels)))
+
+    def counted(
+        self, quota: str, held: dict[str, Fraction], *, direct: bool = False
+    ) -> dict[str, Fraction]:
+        """Return the contested part of some holdings."""
+        unit = Fraction(1)
+        if self.queue.order not in (commands.FAIR_TREE, commands.PRIORITY_WITH_FAIR_TREE):
+            unit += Fraction(self.queue.past_weight, 1000) * self.past.is_on()
+        return fair_share.counted(self, quota, held, unit, self.newcomer, direct=direct)
 
     def group_share(self, group: str, member_share: Fraction, dominant_kind: str) -> Fraction:
         """Return a group's share, rescaled for a member's share and dominant kind."""
@@ -87,7 +101,15 @@ class QueueOrder:
                 if kind != dominant_kind and member_share != ABOVE_ALL:
                     part = min(part, member_share * weight)
                 counted[kind] = counted.get(kind, Fraction(0)) + part
-        most = max(counted.values(), default=Fraction(0))
+        held = self.holdings(group)
+        contested = self.counted(group, held)
+        most = max(
+            (
+                min(counted[kind], amount / (self.total(kind) or held[kind]))
+                for kind, amount in contested.items()
+            ),
+            default=Fraction(0),
+        )
         if most and not self.weight(group):
             return ABOVE_ALL
         return most / self.weight(group) if most else most
@@ -95,7 +117,11 @@ class QueueOrder:
     def members(self, group: str) -> list[str]:
         found = [name for name, node in self.quotas.items() if node.parent == group]
         below = [name for name, node in self.quotas.items() if node.parent == "default"]
-        return [name for each in found for name in (below if each == "default" else [each])]
+        return [
+            name
+            for each in found
+            for name in (below if each in fair_share.top_quotas(self) else [each])
+        ]
 
     def dominant_share(self, held: dict[str, Fraction], weight: Fraction) -> Fraction:
         """Return the dominant share of some holdings, divided by a weight."""
@@ -134,20 +160,18 @@ class QueueOrder:
     def is_user(self, name: str) -> bool:
         return not self.members(name) or self.own_use(name) > 0
 
-    def own_use(self, name: str) -> Fraction:
+    def past_amounts(self, name: str, *, direct: bool = False) -> dict[str, Fraction]:
         used, parts = self.past.used_by(name)
-        for each in self.members(name):
+        for each in self.members(name) if direct else ():
             for kind, amount in self.past.used_by(each)[0].items():
                 used[kind] -= amount
-        return self.dominant_share(
-            {kind: Fraction(amount, parts) for kind, amount in used.items()}, Fraction(1)
-        )
+        return {kind: Fraction(amount, parts) for kind, amount in used.items()}
+
+    def own_use(self, name: str) -> Fraction:
+        return self.dominant_share(self.past_amounts(name, direct=True), Fraction(1))
 
     def use(self, name: str) -> Fraction:
-        used, parts = self.past.used_by(name)
-        return self.dominant_share(
-            {kind: Fraction(amount, parts) for kind, amount in used.items()}, Fraction(1)
-        )
+        return self.dominant_share(self.past_amounts(name), Fraction(1))
 
     def tree_level(self, group: str, each: str) -> Fraction:
         """Return usage divided by shares, the inverse of Slurm's level fairshare."""
@@ -156,7 +180,8 @@ class QueueOrder:
         weight = Fraction(1) if group == each else self.weight(each)
         if not weight:
             return WORST
-        used = self.own_use(each) if group == each else self.use(each)
+        amounts = self.past_amounts(each, direct=group == each)
+        used = self.dominant_share(self.counted(each, amounts, direct=group == each), Fraction(1))
         weights = sum(map(self.weight, self.members(group)), Fraction(0))
         return used / self.use(group) / (weight / weights) if used and weights else Fraction(0)
 
@@ -187,9 +212,17 @@ class QueueOrder:
         alone = self.queue.order in (commands.FAIR_SHARE, commands.FAIR_TREE)
         return 4 if alone else pending.queued.priority
 
+    def is_ahead(self, pending: Pending, other: Pending) -> bool:
+        """Return whether a pending request ranks before another, which may be new."""
+        self.newcomer = None if other.queued.request_id in self.waiting else other.queued
+        try:
+            return self.rank(pending) < self.rank(other)
+        finally:
+            self.newcomer = None
+
     def rank(self, pending: Pending) -> tuple[Any, ...]:
-        """Return the sort key, lowest first. Only the head of a bucket can be overdue."""
-        is_overdue = pending.level > 0 and self.bucket_head(pending) is pending
+        """Return the sort key, lowest first. Only the oldest of a bucket can be overdue."""
+        is_overdue = pending.level > 0 and self.bucket_oldest(pending) is pending
         standing = 5 if is_overdue else self.first_class(pending)
         shared = self.queue.order in (commands.FAIR_SHARE, commands.PRIORITY_WITH_FAIRSHARE)
         by_share: tuple[Fraction, ...] = (Fraction(0),) * DEPTH
@@ -200,7 +233,11 @@ class QueueOrder:
             and standing < 5
         ):
             by_share = (self.tree_place(pending.queued.agent_type), *by_share[1:])
-        own, ahead = (-standing, by_share, pending.queued.request_id), self.preemptor_of(pending)
+        fairness: tuple[Any, ...] = ()
+        if fair_share.takes_turns(self) and standing < 5:
+            by_nominal = fair_share.nominal_rank(self, pending.queued, self.newcomer)
+            fairness = by_nominal, by_share, fair_share.agent_turn(self, pending.queued)
+        own, ahead = (-standing, fairness, pending.queued.request_id), self.preemptor_of(pending)
         if ahead is None:
             return own
         before = self.rank(ahead)
@@ -210,18 +247,19 @@ class QueueOrder:
         """Return the preemptor of a requeued victim, if it is still pending."""
         return self.waiting.get(getattr(pending.queued, "behind", 0))
 
-    def bucket_head(self, pending: Pending) -> Pending:
+    def bucket_oldest(self, pending: Pending) -> Pending:
         own_key = bucket_key(pending.queued)
         same = [i for i, w in self.waiting.items() if bucket_key(w.queued) == own_key]
         return self.waiting[min(same)] if pending.queued.request_id in self.waiting else pending
 
     def check_aged(self, event: events.Aged) -> None:
-        """A request becomes overdue only as the head of its bucket, in good time, and alone in its line."""
+        """A request becomes overdue only as the oldest of its bucket, in good time, and alone in its line."""
         pending = self.waiting[event.request_id]
         assert bool(event.level) != bool(pending.level)
         if not event.level:
             return
-        assert event.request_id in self.bucket_heads(), "only the head of a bucket ages"
+        oldest = [requests[0] for requests in self.buckets()]
+        assert pending in oldest, "only the oldest request of a bucket ages"
         intervals = 5 - self.first_class(pending)
         assert 0 < intervals * self.queue.ageing_ms <= self.now_ms - pending.since_ms
         overdue = (other.queued for other in self.waiting.values() if other.level)
@@ -229,7 +267,16 @@ class QueueOrder:
         assert (pending.queued.agent_type, pending.queued.priority) not in lines
 
     def bucket_heads(self) -> dict[int, Pending]:
-        bucket_heads: dict[object, Pending] = {}
+        def order(pending: Pending) -> tuple[Any, ...]:
+            turn = fair_share.takes_turns(self) and fair_share.agent_turn(self, pending.queued)
+            return not pending.level, turn, pending.queued.request_id
+
+        heads = (min(requests, key=order) for requests in self.buckets())
+        return {pending.queued.request_id: pending for pending in heads}
+
+    def buckets(self) -> list[list[Pending]]:
+        """Group the equivalent requests, each group in arrival order."""
+        buckets: dict[object, list[Pending]] = {}
         rules = [quota.allowance for quota in self.quotas.values()]
         per_agent = any(
             one.agent_limits or one.agent_allocations_max != NO_COUNT_LIMIT for one in rules
@@ -237,8 +284,8 @@ class QueueOrder:
         for item_id in sorted(self.waiting):
             queued = self.waiting[item_id].queued
             key = bucket_key(queued), queued.agent_id if per_agent else ""
-            bucket_heads.setdefault(key, self.waiting[item_id])
-        return {pending.queued.request_id: pending for pending in bucket_heads.values()}
+            buckets.setdefault(key, []).append(self.waiting[item_id])
+        return list(buckets.values())
 
 
 def bucket_key(queued: Queued) -> object:

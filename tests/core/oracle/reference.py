@@ -28,6 +28,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec, TypicalDemand
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from tests.core.oracle import fair_share
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.node_load import NodeLoad, Report
 from tests.core.oracle.policies import best_provider, costs, options
@@ -164,6 +165,7 @@ class World(Limits, QueueOrder, NodeLoad):
     plans: dict[int, events.Promised] = field(default_factory=dict)
     searches: list[tuple[int, int]] = field(default_factory=list)
     waits: dict[int, CapacityAwaited] = field(default_factory=dict)
+    served: dict[tuple[str, str], int] = field(default_factory=dict)
     waited: set[str] = field(default_factory=set)
     """The nodes whose allocations have waited for capacity."""
     respected: tuple[events.Promised, ...] = ()
@@ -439,7 +441,9 @@ class World(Limits, QueueOrder, NodeLoad):
         return min(counts)
 
     def apply(self, event: Event) -> None:
+        waited = fair_share.waiting_agents(self)
         self.past.apply(event, self._apply)
+        fair_share.record_services(self, waited)
 
     def _apply(self, event: Event) -> None:
         match event:

@@ -60,6 +60,7 @@ def test_the_queue_is_sorted_again_only_after_a_waiting_tenants_share_changes(re
 
 
 def test_a_release_retries_a_request_behind_a_plan_only_if_it_can_reorder_them(replica, spy):
+    replica.grant("x", disk=1)  # This keeps the disk contested.
     releases = replica.grant("x", disk=1), replica.grant("b", disk=1)
     attempts = spy(screening, "_stays_below_ceilings")
     replica.submit(releases[0])

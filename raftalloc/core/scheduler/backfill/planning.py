@@ -34,7 +34,6 @@ from itertools import chain, islice
 
 from raftalloc.core import work
 from raftalloc.core.fairshare.drf import ranking_quota
-from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import LOW, NO_BACKFILL
 from raftalloc.core.model.events import Promised, Queued, Unpromised
 from raftalloc.core.placement.free_capacity import Placement
@@ -302,8 +301,7 @@ def _awaits_release(state: State, plan: PlannedStart) -> bool:
 
 def _shares_matter(state: State) -> bool:
     """Return whether a change in usage can reorder the queue."""
-    queue = state.queue
-    return queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state))
+    return state.queue.uses_shares() and not ranking.has_one_rank(state)
 
 
 def _order_key(state: State) -> tuple[object, ...]:

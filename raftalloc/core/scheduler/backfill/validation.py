@@ -73,8 +73,9 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     ]
     if len(owners) <= limit:
         return
-    tiers = ranking.slot_tiers(state, np.array([owner.slot for owner in owners]))
-    request_ids = (owner.queued.request_id for owner in owners)
+    request_ids = [owner.queued.request_id for owner in owners]
+    slots = np.array([owner.slot for owner in owners])
+    tiers = ranking.request_tiers(state, slots, np.array(request_ids))
     for _, request_id in sorted(zip(tiers.tolist(), request_ids, strict=True))[limit:]:
         yield PromiseDropped(request_id)
 

@@ -1,6 +1,6 @@
 """Make starved requests overdue, within a small share of the fleet.
 
-Invariant: a backlog earns no rank. A bucket's head is starved only if
+Invariant: a backlog earns no rank. A bucket's oldest request is starved only if
 
 - it has waited one ageing interval for each priority from its own to `CRITICAL`;
 - it is passed over (see `overtaking`), and nothing ahead in its line is running that started
@@ -104,8 +104,13 @@ def _candidates(state: State, period: int) -> Iterator[PendingRequest]:
     work.spend(20 + len(buckets.status) // 50)
     # An overdue head needs 0 more intervals.
     intervals = OVERDUE - ranking.slot_classes(state)
-    has_waited = buckets.queued_ms + intervals * ageing_ms <= state.now_ms
-    heads = np.sort(buckets.head[buckets.occupied() & (intervals > 0) & has_waited])
+    oldest, queued_ms = buckets.head.copy(), buckets.queued_ms.copy()
+    for bucket in work.counted(buckets.by_key.values() if len(queue.turns.waiting) > 1 else (), 1):
+        if bucket.is_shared:  # Other agents may keep taking the head's turn.
+            oldest[bucket.slot] = bucket.oldest
+            queued_ms[bucket.slot] = queue.requests[bucket.oldest].queued_ms
+    has_waited = queued_ms + intervals * ageing_ms <= state.now_ms
+    heads = np.sort(oldest[buckets.occupied() & (intervals > 0) & has_waited])
     if not len(heads):
         return
     if len(heads) > 2 * SCAN_MAX:

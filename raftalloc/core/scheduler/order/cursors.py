@@ -1,6 +1,6 @@
 """Track the request to try next in each queue bucket during one admission pass.
 
-A bucket is first come, first served, unless a reservation, plan or budget blocks only its longer
+A bucket is served from its head, unless a reservation, plan or budget blocks only its longer
 requests. A cursor then moves to the next request that is shorter than all blocked ones, and the
 bucket takes that request's place in the queue order (`set_candidate`).
 
@@ -12,7 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import islice
 
+from raftalloc.core import work
 from raftalloc.core.model.events import (
     Queued,
 )
@@ -43,6 +45,7 @@ class _Cursor:
         remaining: The IDs of the requests behind it.
         shortest_ms: The shortest duration blocked so far.
         is_open_ended_blocked: Whether a request without a duration has been blocked.
+        follows_turns: Whether the bucket has several agents, so that any grant can reorder it.
     """
 
     bucket: QueueBucket
@@ -50,6 +53,7 @@ class _Cursor:
     remaining: Iterator[int]
     shortest_ms: int
     is_open_ended_blocked: bool = False
+    follows_turns: bool = False
 
 
 class BucketCursors:
@@ -93,6 +97,14 @@ class BucketCursors:
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, cursor.bucket.head)
         self._cursors.clear()
 
+    def reset_shared(self) -> None:
+        """Point the buckets in which agents take turns back at their heads, after a grant."""
+        for slot, cursor in list(self._cursors.items()):
+            if cursor.follows_turns:
+                del self._cursors[slot]
+                if cursor.bucket.requests:
+                    self._state.queue.buckets.set_candidate(slot, cursor.bucket.head)
+
     def slots(self) -> list[int]:
         """Return the buckets that have moved past their first request."""
         return list(self._cursors)
@@ -125,11 +137,15 @@ class BucketCursors:
         return blocker if has_same_cause else _NO_SINGLE_BLOCKER
 
     def _new_cursor(self, bucket: QueueBucket, queued: Queued) -> _Cursor:
-        remaining = iter(
-            [request_id for request_id in bucket.requests if request_id > queued.request_id]
-        )
+        remaining: Iterator[int]
+        if bucket.is_shared:
+            remaining = iter(work.counted(islice(bucket.in_order(), 1, None), 2))
+        else:
+            remaining = iter([each for each in bucket.requests if each > queued.request_id])
         # Nothing is blocked yet, so even a request without a duration counts as shorter.
-        return _Cursor(bucket, queued.request_id, remaining, _FOREVER + 1)
+        return _Cursor(
+            bucket, queued.request_id, remaining, _FOREVER + 1, follows_turns=bucket.is_shared
+        )
 
     def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
         """Move to the next request that may fit, or return a blocker at the end of the bucket."""

@@ -14,6 +14,9 @@ Overdue requests are ordered by arrival alone. `fifo` is implemented by starting
 
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
+With the rule `contested_shares`, each share above stands for three keys: whether the request is within a
+nominal quota (`fairshare.nominal`), the share itself, and its agent's turn (`fairshare.agents`).
+
 Only a bucket's head gets `Aged` events. A bucket's arrival is that of the request to try next: the
 head, unless `cursors` has moved on. Shares belong to *requesters*: an agent type and, under
 hierarchical DRF, the request's dominant kind.
@@ -40,21 +43,23 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare import drf
+from raftalloc.core.fairshare import agents, contested, drf, nominal
+from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import CRITICAL, FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.core.state.queue.agent_turns import AgentTurn
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.quotas.shares import compare_share_paths
 from raftalloc.core.state.root import State
 
 SortKey = tuple[int, int, int]
-"""`(-class, share rank, request ID)`. The lowest key is served first."""
+"""`(-class, rank within the class, request ID)`. The lowest key is served first."""
 RANKS_PER_CLASS = 1 << 32
 """Exceeds every rank within a class, so that one integer can hold both."""
-_Urgency = tuple[int, int]
-"""`(class, subpriority)`. The highest is served first."""
+_Urgency = tuple[int, int, int]
+"""`(class, subpriority, -nominal rank)`. The highest is served first."""
 _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
 
@@ -79,6 +84,17 @@ def next_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
         slots = rest
         slot = other
     return slot
+
+
+def has_one_rank(state: State) -> bool:
+    """Return whether no change of usage can reorder the pending requests, because they share one rank."""
+    queue = state.queue
+    return (
+        len(queue.turns.waiting) <= 1
+        and queue.buckets.agent_type_count() <= 1
+        and is_flat(state)
+        and not nominal.ranks_by_nominal(state)
+    )
 
 
 def depends_on_blocked_slots(state: State) -> bool:
@@ -134,23 +150,72 @@ def slot_tiers(state: State, slots: Column, request_ids: Column | None = None) -
 
     The numbers compare only with each other, and ignore that a victim follows its preemptor.
     """
+    ranked_ids = state.queue.buckets.head if request_ids is None else request_ids
+    return _combine_tiers(state, slots, slot_classes(state, request_ids)[slots], ranked_ids[slots])
+
+
+def request_tiers(state: State, slots: Column, request_ids: Column) -> Column:
+    """Return `slot_tiers` for one request in each of `slots`, which may repeat.
+
+    Unless agents take turns, every request gets the tier of its bucket's head.
+    """
+    buckets = state.queue.buckets
+    levels = buckets.level[slots]
+    if state.queue.turns.waiting:
+        levels *= request_ids == buckets.head[slots]
+    return _combine_tiers(
+        state, slots, _classes(state, buckets.priority[slots], levels), request_ids
+    )
+
+
+def _combine_tiers(state: State, slots: Column, classes: Column, request_ids: Column) -> Column:
     mask = np.zeros(len(state.queue.buckets.status), np.bool_)
     mask[slots] = True
-    classes = slot_classes(state, request_ids)[slots]
-    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, mask, slots), 0)
-    return ranks - classes * RANKS_PER_CLASS
+    ranks = _ranks_in_class(state, mask, slots)
+    if len(state.queue.turns.waiting) > 1 and len(slots):
+        ranks = refine_by_turn(state, ranks, _agent_numbers(state, slots, request_ids))
+    return np.where(classes < OVERDUE, ranks, 0) - classes * RANKS_PER_CLASS
+
+
+def _agent_numbers(state: State, slots: Column, request_ids: Column) -> Column:
+    """Return the agent number of one request in each of `slots`."""
+    queue = state.queue
+    numbers = queue.buckets.agent[slots]
+    for index in (request_ids != queue.buckets.head[slots]).nonzero()[0].tolist():
+        numbers[index] = queue.requests[request_ids.item(index)].agent_number
+    return numbers
+
+
+def refine_by_turn(state: State, ranks: Column, numbers: Column) -> Column:
+    """Break the ties among non-negative ranks by the turns of these agent numbers."""
+    agent_by_rank = np.zeros(ranks.max() + 1, np.int64)
+    agent_by_rank[ranks] = numbers
+    if (agent_by_rank[ranks] == numbers).all():
+        return ranks  # No two agents are tied, which saves the sort.
+    return _dense_ranks(ranks, *state.queue.turns.table.take(numbers, axis=1))
+
+
+def _dense_ranks(*keys: Column) -> Column:
+    """Rank rows from 0 by several keys, the most significant first. Equal rows get equal ranks."""
+    work.spend(10 + len(keys[0]) // 10)
+    order = np.lexsort(keys[::-1])
+    is_step = np.zeros(len(order), np.bool_)
+    for key in keys:
+        in_order = key[order]
+        is_step[1:] |= in_order[1:] != in_order[:-1]
+    ranks = np.empty(len(order), np.int64)
+    ranks[order] = is_step.cumsum()
+    return ranks
 
 
 def _ranks_in_class(state: State, mask: SlotMask, slots: Column) -> Column:
-    """Rank `slots`, all of which `mask` selects, by subpriority and then by share."""
-    ranks = _share_ranks(state, mask, slots)
-    if not state.queue.has_subpriorities():
-        return ranks
-    # One step of subpriority outweighs any difference in share.
-    step = ranks.max(initial=0) + 1
-    keys = ranks - state.queue.buckets.subpriority[slots] * step
-    _, dense_ranks = np.unique(keys, return_inverse=True)
-    return dense_ranks
+    """Rank `slots`, all of which `mask` selects, by subpriority, nominal quota and share."""
+    keys = [_share_ranks(state, mask, slots)]
+    if nominal.ranks_by_nominal(state) and (by_nominal := nominal.slot_ranks(state)[slots]).any():
+        keys.insert(0, by_nominal)
+    if state.queue.has_subpriorities():
+        keys.insert(0, -state.queue.buckets.subpriority[slots])
+    return _dense_ranks(*keys) if len(keys) > 1 else keys[0]
 
 
 def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
@@ -197,7 +262,21 @@ def _best_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
     (tied,) = slots.nonzero()
     if len(tied) > 1:
         (tied,) = _top_ranked(state, slots, request_ids).nonzero()
+    if len(tied) > 1 and (turns := _differing_turns(state, tied, request_ids)) is not None:
+        held, served = turns
+        is_least = held == held.min()
+        tied = tied[is_least & (served == served[is_least].min())]
     return int(tied[request_ids[tied].argmin()]) if len(tied) else -1
+
+
+def _differing_turns(state: State, slots: Column, request_ids: Column) -> Column | None:
+    """Return the (2, slots) turns of the buckets' agents, or None if there is only one agent."""
+    if len(state.queue.turns.waiting) < 2:
+        return None
+    numbers = _agent_numbers(state, slots, request_ids[slots])
+    if not np.count_nonzero(numbers != numbers[0]):
+        return None
+    return state.queue.turns.table.take(numbers, axis=1)
 
 
 def _top_ranked(state: State, slots: SlotMask, request_ids: Column) -> SlotMask:
@@ -212,6 +291,9 @@ def _top_ranked(state: State, slots: SlotMask, request_ids: Column) -> SlotMask:
     if highest < OVERDUE and state.queue.has_subpriorities():
         subpriorities = state.queue.buckets.subpriority
         slots &= subpriorities == subpriorities[slots].max()
+    if highest < OVERDUE and nominal.ranks_by_nominal(state):
+        by_nominal = nominal.slot_ranks(state)[:-1]
+        slots &= by_nominal == by_nominal[slots].min()
     if highest < OVERDUE and state.queue.uses_shares():
         slots = _lowest_share_slots(state, slots)
     return slots
@@ -237,10 +319,13 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
         remaining = remaining & ~front
         tied = np.flatnonzero(front)
         request_ids = arrivals[tied]
-        # Sort only the oldest `count + 1` of the tied slots, since no more are needed.
+        turns = _differing_turns(state, tied, arrivals) if len(tied) > 1 else None
+        if turns is not None:  # The turns come before arrival.
+            request_ids = _dense_ranks(*turns, request_ids)
+        # Sort only the first `count + 1` of the tied slots, since no more are needed.
         if len(tied) > count:
-            tied = tied[request_ids <= np.sort(request_ids)[count]]
-            request_ids = arrivals[tied]
+            is_needed = request_ids <= np.sort(request_ids)[count]
+            tied, request_ids = tied[is_needed], request_ids[is_needed]
         yield from tied[request_ids.argsort(kind="stable")].tolist()
         count -= len(tied)
 
@@ -298,10 +383,10 @@ def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
         _, buckets.dominant[slot] = drf.requester_key(state, queued.agent_type, queued.demand)
 
 
-def _tiers(state: State) -> Column:
-    """Combine class and share rank into one number for each row of `Queue.columns`.
+def _request_keys(state: State) -> list[Column]:
+    """Return the sort keys of each row of `Queue.columns`, the most significant first, except arrival.
 
-    A lower tier goes first, and arrival orders the requests within a tier.
+    The first is a tier, which combines class and share rank. The agent's turn follows if it can matter.
     """
     queue = state.queue
     fields = state.queue.columns.fields()
@@ -314,29 +399,36 @@ def _tiers(state: State) -> Column:
         # Only heads get `Aged` events, so derive each request's level from its own wait.
         levels = np.maximum(levels, (state.now_ms - fields.queued_ms) // queue.settings.ageing_ms)
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
-    tiers = _ranks_in_class(state, queue.buckets.occupied(), fields.slot)
+    occupied = queue.buckets.occupied()
+    by_slot = np.zeros(len(occupied), np.int64)
+    by_slot[occupied] = _ranks_in_class(state, occupied, np.flatnonzero(occupied))
+    tiers = by_slot[fields.slot]
     # Arrival alone orders the overdue class.
     tiers[classes == OVERDUE] = 0
     # tier = rank - class * RANKS_PER_CLASS, so `divmod` recovers `(-class, rank)`.
     tiers -= classes * RANKS_PER_CLASS
+    keys = [tiers]
+    if len(queue.turns.waiting) > 1:
+        keys += list(queue.turns.table.take(fields.agent * (classes < OVERDUE), axis=1))
     requeued = fields.request_id[fields.behind > 0].tolist()
     # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
     for request_id in work.counted(sorted(requeued), 1):
         row = rows[request_id]
         # If the preemptor has left the queue, the victim keeps its own tier.
         preemptor_row = rows.get(fields.behind.item(row), row)
-        tiers[row] = max(tiers[row], tiers[preemptor_row])
-    return tiers
+        if [key.item(row) for key in keys] < [key.item(preemptor_row) for key in keys]:
+            for key in keys:
+                key[row] = key[preemptor_row]
+    return keys
 
 
 def sort_keys(state: State) -> dict[int, SortKey]:
     """Return every pending request's sort key. O(pending + types log types)."""
     ids = state.queue.columns.fields().request_id.tolist()
-    tiers = _tiers(state).tolist()
-    return {
-        request_id: (*divmod(tier, RANKS_PER_CLASS), request_id)
-        for request_id, tier in work.counted(zip(ids, tiers, strict=True), 1)
-    }
+    keys = _request_keys(state)
+    classes = (keys[0] // RANKS_PER_CLASS).tolist()
+    rows = zip(classes, _dense_ranks(*keys).tolist(), ids, strict=True)
+    return {row[2]: row for row in work.counted(rows, 1)}
 
 
 def requester_key(state: State, queued: Queued) -> drf.Requester:
@@ -349,7 +441,7 @@ def requester_key(state: State, queued: Queued) -> drf.Requester:
 def ordered_request_ids(state: State) -> list[int]:
     """Return all pending request IDs in service order. O(n log n)."""
     ids = state.queue.columns.fields().request_id
-    return list(ids[np.lexsort((ids, _tiers(state)))].tolist())
+    return list(ids[np.lexsort((ids, *_request_keys(state)[::-1]))].tolist())
 
 
 def position(state: State, request_id: int) -> int:
@@ -360,10 +452,10 @@ def position(state: State, request_id: int) -> int:
 def ahead_of(state: State, request_id: int) -> Mask:
     """Select the rows of `Queue.columns` that rank before a pending request."""
     columns = state.queue.columns
-    tiers = _tiers(state)
-    is_earlier = columns.fields().request_id < request_id
-    own_tier = int(tiers[columns.rows[request_id]])
-    ahead: Mask = (tiers < own_tier) | ((tiers == own_tier) & is_earlier)
+    ahead: Mask = columns.fields().request_id < request_id
+    for key in reversed(_request_keys(state)):
+        own = key.item(columns.rows[request_id])
+        ahead = (key < own) | ((key == own) & ahead)
     return ahead
 
 
@@ -373,64 +465,78 @@ def is_ahead(state: State, pending: PendingRequest, queued: Queued) -> bool:
 
 
 class QueueRank:
-    """The rank of a new or pending request. Valid only while the state is unchanged."""
+    """The rank of a new or pending request. Valid only while the state is unchanged.
+
+    A new request ranks as if it were pending, since it can make a kind contested.
+    """
 
     def __init__(self, state: State, queued: Queued) -> None:
+        is_new = queued.request_id not in state.queue.requests
+        self._nominal_ranks = None
+        if nominal.ranks_by_nominal(state):
+            self._nominal_ranks = nominal.slot_ranks(state, queued if is_new else None)
+        if is_new and state.queue.uses_shares():
+            state = contested.assuming_request(state, queued)
         self._state = state
         self._queued = queued
-        self._urgency, self._requester = _effective_rank(state, queued)
+        self._turns: dict[int, AgentTurn] = {}
+        self._urgency, self._ranked = self._effective_rank(queued)
 
     def is_behind(self, pending: PendingRequest) -> bool:
         """Return whether this request ranks after `pending`."""
-        state = self._state
-        if pending.queued.behind:
-            other_urgency, other_requester = _effective_rank(state, pending.queued)
-        else:
-            other_urgency = _urgency(state, pending.queued)
-            other_requester = None  # Computed only if the shares decide.
+        other_urgency, other = self._effective_rank(pending.queued)
         if other_urgency != self._urgency:
             return other_urgency > self._urgency
-        queue_class, _ = self._urgency
-        if queue_class < OVERDUE and state.queue.uses_shares():
-            other_requester = other_requester or requester_key(state, pending.queued)
-            if other_requester != self._requester:
-                order = _compare_shares(state, other_requester, self._requester)
-                if order:
-                    return order < 0
-        return pending.queued.request_id < self._queued.request_id
+        order = self._compare_within_urgency(other, self._ranked, self._urgency)
+        return order < 0 if order else pending.queued.request_id < self._queued.request_id
 
+    def _compare_within_urgency(self, first: Queued, second: Queued, urgency: _Urgency) -> int:
+        """Return a negative number if `first` has the lower share or turn, and 0 for a tie."""
+        state = self._state
+        if urgency[0] == OVERDUE or not state.queue.uses_shares():
+            return 0
+        keys = requester_key(state, first), requester_key(state, second)
+        if keys[0] != keys[1]:
+            shares = drf.share_levels(state, keys[0]), drf.share_levels(state, keys[1])
+            if order := compare_share_paths(*shares):
+                return order
+        if not state.queue.turns.waiting:
+            return 0
+        first_turn, second_turn = self._turn(first), self._turn(second)
+        return (first_turn > second_turn) - (first_turn < second_turn)
 
-def _compare_shares(state: State, first: drf.Requester, second: drf.Requester) -> int:
-    """Return a negative number if `first` has the lower share, and 0 for a tie."""
-    return compare_share_paths(drf.share_levels(state, first), drf.share_levels(state, second))
+    def _turn(self, queued: Queued) -> AgentTurn:
+        if queued.request_id not in self._turns:  # That of a new agent costs a search.
+            self._turns[queued.request_id] = agents.turn_of(self._state, queued)
+        return self._turns[queued.request_id]
 
+    def _effective_rank(self, queued: Queued) -> tuple[_Urgency, Queued]:
+        """Return a request's urgency and itself, or those of a pending preemptor that ranks later."""
+        urgency = self._urgency_of(queued)
+        ranked = queued
+        while preemptor := self._state.queue.requests.get(queued.behind):
+            queued = preemptor.queued
+            other = self._urgency_of(queued)
+            if other < urgency or (
+                other == urgency and self._compare_within_urgency(ranked, queued, urgency) < 0
+            ):
+                urgency = other
+                ranked = queued
+        return urgency, ranked
 
-def _effective_rank(state: State, queued: Queued) -> tuple[_Urgency, drf.Requester]:
-    """Return the urgency and fair-share key, or the preemptor's if those rank later."""
-    urgency = _urgency(state, queued)
-    requester = requester_key(state, queued)
-    while preemptor := state.queue.requests.get(queued.behind):
-        queued = preemptor.queued
-        preemptor_urgency = _urgency(state, queued)
-        preemptor_key = requester_key(state, queued)
-        # Shares are compared even where they do not order the queue. That is harmless: they select
-        # only `requester`, which `QueueRank.is_behind` then ignores.
-        has_lower_share = _compare_shares(state, requester, preemptor_key) < 0
-        if preemptor_urgency < urgency or (preemptor_urgency == urgency and has_lower_share):
-            urgency = preemptor_urgency
-            requester = preemptor_key
-    return urgency, requester
-
-
-def _urgency(state: State, queued: Queued) -> _Urgency:
-    """Return a request's class and its subpriority."""
-    # Look up by ID, because `queued` may be just one alternative of the request.
-    pending = state.queue.requests.get(queued.request_id)
-    queue_class = priority_class(state, queued.priority, pending)
-    subpriority = queued.terms.subpriority
-    if subpriority and queue_class < OVERDUE and state.queue.uses_priorities():
-        return queue_class, subpriority
-    return queue_class, 0
+    def _urgency_of(self, queued: Queued) -> _Urgency:
+        state = self._state
+        # Look up by ID, because `queued` may be just one alternative of the request.
+        pending = state.queue.requests.get(queued.request_id)
+        queue_class = priority_class(state, queued.priority, pending)
+        if queue_class == OVERDUE:
+            return queue_class, 0, 0
+        subpriority = queued.terms.subpriority
+        if subpriority and not state.queue.uses_priorities():
+            subpriority = 0
+        if self._nominal_ranks is None:
+            return queue_class, subpriority, 0
+        return queue_class, subpriority, -self._nominal_ranks.item(pending.slot if pending else -1)
 
 
 def priority_class(state: State, priority: int, pending: PendingRequest | None) -> int:

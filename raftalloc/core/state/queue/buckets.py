@@ -1,8 +1,8 @@
 """Equivalence classes of pending requests (after Borg, EuroSys 2015, section 3.4).
 
 Requests with the same demand, constraints, quota, priority and so on either all fit or all do not,
-unless their durations matter (see `bucket_key`). They share a FIFO bucket, and the scheduler
-usually tries only its head.
+unless their durations matter (see `bucket_key`). They share a bucket, and the scheduler
+usually tries only its head: the oldest request, unless agents take turns (`agent_turns`).
 
 A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
 suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.
@@ -21,7 +21,7 @@ All of this is derived from the pending requests.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -30,6 +30,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.state.queue.agent_turns import AgentLines
 from raftalloc.core.state.strings import StringPool
 
 BucketKey = tuple[object, ...]
@@ -55,6 +56,7 @@ NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
+    "agent", "has_start_needs",
 )  # fmt: skip
 """The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
@@ -89,17 +91,42 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
 
 @dataclass(slots=True)
 class QueueBucket:
-    """Equivalent pending requests, in arrival order, and their number by duration."""
+    """Equivalent pending requests, in arrival order, and their number by duration.
+
+    Attributes:
+        lines: The requests by agent, from the time that a second agent joins.
+        first_in_turn: The head that `Queue` has chosen among those lines, or 0.
+    """
 
     key: BucketKey
     slot: int
     requests: OrderedDict[int, None] = field(default_factory=OrderedDict)
     durations: dict[int, int] = field(default_factory=dict)
+    lines: AgentLines | None = None
+    first_in_turn: int = 0
 
     @property
     def head(self) -> int:
-        """The ID of the oldest request."""
+        """The ID of the request to serve first."""
+        return self.first_in_turn or next(iter(self.requests))
+
+    @property
+    def oldest(self) -> int:
         return next(iter(self.requests))
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several agents take turns in it."""
+        return self.lines is not None and len(self.lines.by_agent) > 1
+
+    def in_order(self) -> Iterator[int]:
+        """Yield the request IDs in the order of service. The bucket must not change meanwhile."""
+        if self.lines is None:
+            yield from self.requests
+            return
+        head = self.head  # An overdue request goes first, whatever its agent's turn.
+        yield head
+        yield from (request_id for request_id in self.lines.in_order() if request_id != head)
 
 
 class QueueBuckets:
@@ -111,6 +138,7 @@ class QueueBuckets:
         candidate_version: Incremented by `set_candidate`.
         per_agent: Whether agents get separate buckets; see `bucket_key`. Likewise `per_workflow`.
         quota_row: The quota that blocks each bucket of status `QUOTA`. A new slot has -1.
+        requested: The number of buckets by kind name and agent type, for their primary demands.
         topology_request_count: The number of requests with spread, affinity or gang roles. Even a
             grant to another request can make these fit.
         requeued_count: The number of preempted requests that are back in the queue and name a
@@ -121,6 +149,7 @@ class QueueBuckets:
         self.per_agent = self.per_workflow = False
         self.by_key: dict[BucketKey, QueueBucket] = {}
         self.draws: dict[int, dict[int, None]] = {}  # The `DRAW` slots, by reservation ID.
+        self.requested: dict[str, dict[str, int]] = {}
         self.topology_request_count = 0
         self.candidate_version = 0
         self.requeued_count = 0
@@ -133,6 +162,7 @@ class QueueBuckets:
         self.subpriority = np.zeros(_SLOTS_MIN, np.int64)
         self.level = np.zeros(_SLOTS_MIN, np.int64)
         self.agent_type = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_types`.
+        self.agent = np.zeros(_SLOTS_MIN, np.int64)  # The head's number in `AgentTurns.table`.
         # The kind of which each demand takes the largest share of the fleet, as of fleet version
         # `dominant_version`; -1 if not computed.
         self.dominant = np.full(_SLOTS_MIN, -1, np.int64)
@@ -157,6 +187,9 @@ class QueueBuckets:
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
+        # For `fairshare.nominal`, which fills it on demand: the least demand with which a request starts.
+        self._start_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
+        self.has_start_needs = np.zeros(_SLOTS_MIN, np.int64)
         # Kinds that any bucket has ever requested. Only these columns are compared.
         self._node_kinds: dict[int, None] = {}
         self._provider_kinds: dict[int, None] = {}
@@ -173,6 +206,7 @@ class QueueBuckets:
         if bucket is None:
             bucket = self._open(key)
             self._describe(bucket.slot, queued)
+            self._count_requested(queued, +1)
             # An unplaced request gets its node from an external scheduler, so it needs none here.
             self._store_needs(
                 bucket.slot, {} if queued.terms.unplaced else node_needs, provider_needs
@@ -215,8 +249,18 @@ class QueueBuckets:
             del self.draws[queued.reservation_id][bucket.slot]
             if not self.draws[queued.reservation_id]:
                 del self.draws[queued.reservation_id]
+        self._count_requested(queued, -1)
         self._close(bucket)
         return None
+
+    def _count_requested(self, queued: Queued, change: int) -> None:
+        for kind, _ in queued.mean_demand():
+            counts = self.requested.setdefault(kind, {})
+            counts[queued.agent_type] = counts.get(queued.agent_type, 0) + change
+            if not counts[queued.agent_type]:
+                del counts[queued.agent_type]
+                if not counts:
+                    del self.requested[kind]
 
     def update_shortest(self, slot: int) -> None:
         """Make `shortest_ms` and `has_open_ended` exact again after a request has left a slot."""
@@ -364,6 +408,16 @@ class QueueBuckets:
         cells = np.ix_(slots, np.array(kinds, np.int64))
         return self._node_needs[cells] + self._provider_needs[cells]
 
+    def start_needs(self, slots: Column, kinds: Column) -> Column:
+        """Return the amounts that `set_start_needs` stored, of shape (slots, kinds)."""
+        return self._start_needs[np.ix_(slots, kinds)]
+
+    def set_start_needs(self, slot: int, needs: dict[int, int]) -> None:
+        self._start_needs[slot] = 0
+        for column, amount in needs.items():
+            self._start_needs[slot, column] = amount
+        self.has_start_needs[slot] = True
+
     def _open(self, key: BucketKey) -> QueueBucket:
         """Create a bucket in an empty slot, with no recorded blocker."""
         if not self._free:
@@ -442,7 +496,7 @@ class QueueBuckets:
             width *= 2
         if (slots, width) == self._node_needs.shape:
             return
-        for name in ("_node_needs", "_provider_needs"):
+        for name in ("_node_needs", "_provider_needs", "_start_needs"):
             old = getattr(self, name)
             grown = _zeros(slots, width)
             grown[: old.shape[0], : old.shape[1]] = old

@@ -16,6 +16,7 @@ class OrderFields(NamedTuple):
         slot: The index of the request's bucket in the arrays of `QueueBuckets`.
         level: Priority classes gained by ageing.
         behind: The preemptor that a requeued victim must not overtake, or 0.
+        agent: The number of its agent in `AgentTurns.table`.
     """
 
     request_id: Column
@@ -23,6 +24,7 @@ class OrderFields(NamedTuple):
     queued_ms: Column
     level: Column
     behind: Column
+    agent: Column
 
 
 class QueueColumns:
@@ -32,12 +34,14 @@ class QueueColumns:
         self.rows: dict[int, int] = {}
         self._table: Column = np.zeros((len(OrderFields._fields), 64), np.int64)
 
-    def put(self, request_id: int, slot: int, queued_ms: int, level: int, behind: int) -> None:
+    def put(
+        self, request_id: int, slot: int, queued_ms: int, level: int, behind: int, agent: int
+    ) -> None:
         """Add or update a request."""
         row = self.rows.setdefault(request_id, len(self.rows))
         if row == self._table.shape[1]:
             self._table = np.hstack([self._table, np.zeros_like(self._table)])
-        self._table[:, row] = request_id, slot, queued_ms, level, behind
+        self._table[:, row] = request_id, slot, queued_ms, level, behind, agent
 
     def remove(self, request_id: int) -> None:
         """Remove a request, moving the last one into its place."""

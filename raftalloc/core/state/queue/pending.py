@@ -33,7 +33,8 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.events import Queued, QueueSet
 from raftalloc.core.model.grades import GRADE_MIN, preemptor_grade
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.queue.buckets import QueueBuckets
+from raftalloc.core.state.queue.agent_turns import AgentLines, AgentTurn, AgentTurns, WaitingAgent
+from raftalloc.core.state.queue.buckets import QueueBucket, QueueBuckets
 from raftalloc.core.state.queue.columns import QueueColumns
 from raftalloc.core.state.queue.overdue_use import OverdueUse
 from raftalloc.core.state.queue.search_budget import SearchBudget
@@ -65,6 +66,7 @@ class PendingRequest:
         expired_holds: Number of its holds that expired. Each doubles the length of the next.
         expires_ms: When its lease expires, or 0 if it needs no renewal while it waits.
         slot: Slot of its queue bucket. Derived.
+        agent: Its agent, if the queue order makes agents take turns. Derived.
     """
 
     queued: Queued
@@ -78,6 +80,12 @@ class PendingRequest:
     expired_holds: int = 0
     expires_ms: int = 0
     slot: int = field(default=-1, compare=False)
+    agent: WaitingAgent | None = field(default=None, compare=False)
+
+    @property
+    def agent_number(self) -> int:
+        """The column of its turn in `AgentTurns.table`."""
+        return self.agent.number if self.agent else 0
 
     @property
     def remaining(self) -> int:
@@ -109,6 +117,7 @@ class Queue:
         self.exclusive_counts: Counter[tuple[str, str]] = Counter()
         self.buckets = QueueBuckets()
         self.columns = QueueColumns()
+        self.turns = AgentTurns()
         # Derived: incremented by every change to the order, except for shares and settings.
         self.version = 0
         self.settings = QueueSet()
@@ -138,6 +147,8 @@ class Queue:
         self.version += 1
         if self._by_type is not None:
             self._index_by_type(pending)
+        if pending.agent and (bucket.lines or len(bucket.requests) > 1):
+            self._join_line(bucket, pending.agent, queued.request_id)
         if bucket.head != queued.request_id:
             return False
         self._index_head(pending)
@@ -145,7 +156,8 @@ class Queue:
 
     def remove(self, request_id: int) -> int:
         """Remove a request. Return its bucket's new head if the head changed, otherwise 0."""
-        queued = self.requests[request_id].queued
+        pending = self.requests[request_id]
+        queued = pending.queued
         was_head = self.is_head(queued)
         del self.requests[request_id]
         self.principal_counts[queued.principal] -= 1
@@ -162,8 +174,12 @@ class Queue:
             if not self._by_type[queued.agent_type]:
                 del self._by_type[queued.agent_type]
         self.version += 1
+        if pending.agent and (lines := self.buckets.at(pending.slot).lines):
+            lines.remove(pending.agent, request_id)
+            if pending.agent.number not in lines.by_agent:
+                del pending.agent.slots[pending.slot]
         bucket = self.buckets.remove(queued)
-        if bucket is None or not was_head:
+        if bucket is None or not (self._choose_head(bucket) or was_head):
             return 0
         self._index_head(self.requests[bucket.head])
         return bucket.head
@@ -185,6 +201,50 @@ class Queue:
             self._index_head(self.requests[head_id])
         return head_ids
 
+    def set_turn(self, agent: WaitingAgent, turn: AgentTurn) -> list[int]:
+        """Change an agent's turn. Return the requests that this makes the heads of their buckets."""
+        self.turns.set_turn(agent, turn)
+        if len(self.turns.waiting) > 1:
+            self.version += 1
+        heads = []
+        for slot in work.counted(agent.slots, 3):
+            bucket = self.buckets.at(slot)
+            assert bucket.lines is not None, "the agent has no line in this bucket"
+            bucket.lines.update(agent)
+            if self._choose_head(bucket):
+                heads.append(bucket.head)
+        return heads
+
+    def _join_line(self, bucket: QueueBucket, agent: WaitingAgent, request_id: int) -> None:
+        """Put a bucket's new request in its agent's line, if the bucket has another agent."""
+        if bucket.lines is None:
+            first_id = bucket.oldest
+            first_agent = self.requests[first_id].agent
+            if first_agent is None or first_agent is agent:
+                return
+            bucket.lines = AgentLines()
+            bucket.first_in_turn = first_id
+            first_agent.slots[bucket.slot] = None
+            for earlier_id in work.counted(bucket.requests, 1):
+                if earlier_id != request_id:
+                    bucket.lines.add(first_agent, earlier_id)
+        bucket.lines.add(agent, request_id)
+        agent.slots[bucket.slot] = None
+        self._choose_head(bucket)
+
+    def _choose_head(self, bucket: QueueBucket) -> bool:
+        """Give a bucket's turn to its overdue request or its first agent. Return whether the head changed."""
+        if bucket.lines is None:
+            return False
+        oldest = bucket.oldest
+        head = oldest if self.requests[oldest].level else bucket.lines.first()
+        if head == bucket.first_in_turn:
+            return False
+        bucket.first_in_turn = head
+        self.buckets.candidate[bucket.slot] = head
+        self._index_head(self.requests[head])
+        return True
+
     def leased(self) -> list[PendingRequest]:
         """Return the requests that must be renewed while they wait."""
         return [
@@ -197,8 +257,9 @@ class Queue:
         pending.level = level
         self._index_order(pending)
         self.version += 1
+        self._choose_head(self.buckets.at(pending.slot))
         if self.is_head(pending.queued):
-            self.buckets.level[pending.slot] = level
+            self._index_head(pending)
 
     def defer_planning(self, pending: PendingRequest, until_ms: int) -> None:
         """Set the earliest time of the next attempt to plan a request's start."""
@@ -222,7 +283,12 @@ class Queue:
         """Write a request's sort keys to `columns`, replacing any that it had."""
         queued = pending.queued
         self.columns.put(
-            queued.request_id, pending.slot, pending.queued_ms, pending.level, queued.behind
+            queued.request_id,
+            pending.slot,
+            pending.queued_ms,
+            pending.level,
+            queued.behind,
+            pending.agent_number,
         )
 
     def _index_head(self, head: PendingRequest) -> None:
@@ -231,6 +297,8 @@ class Queue:
         slot = head.slot
         buckets.head[slot] = head.queued.request_id
         buckets.level[slot] = head.level
+        # Arrival alone orders the overdue requests.
+        buckets.agent[slot] = 0 if head.level else head.agent_number
         buckets.queued_ms[slot] = head.queued_ms
         buckets.next_plan_ms[slot] = head.next_plan_ms
         buckets.duration_ms[slot] = head.queued.duration_ms
@@ -244,6 +312,8 @@ class Queue:
         self._by_type = None
         self.principal_counts.clear()
         self.exclusive_counts.clear()
+        for agent in work.counted(self.turns.waiting.values(), 1):
+            agent.slots.clear()
         self.buckets = QueueBuckets()
         self.buckets.per_agent = per_agent
         self.buckets.per_workflow = per_workflow

@@ -10,11 +10,12 @@ compare lexicographically, with the shorter one padded with zeros.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import Vector
 
 Share = tuple[int, int]
@@ -23,6 +24,10 @@ as infinite.
 """
 SharePath = tuple[Share, ...]
 """Shares from the top of the tree down. Never empty."""
+SoleUsers = dict[int, tuple[int, ...]]
+"""For each kind column that is held or requested, the quota rows whose subtrees have all of that, leaf
+first. `~row` stands for the work charged directly to a group.
+"""
 MILLIONTHS_MAX = (1 << 63) - 1
 ZERO_SHARE: Share = (0, 1)
 
@@ -59,6 +64,15 @@ def to_millionths(share: Share) -> int:
 
 
 @dataclass(slots=True)
+class DedicatedPools:
+    """The quota rows that own each pool, and each owner's pools and their fleet rows."""
+
+    owners: dict[str, list[int]] = field(default_factory=dict)
+    by_owner: dict[int, list[str]] = field(default_factory=dict)
+    fleet_rows: dict[int, Column] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
 class ShareCache:
     """Derived results of `core.fairshare`, keyed by quota row unless stated otherwise.
 
@@ -72,6 +86,7 @@ class ShareCache:
         dominant: By demand, the kind column of which it takes the largest share.
         historical: Fair Tree usage of a subtree. The negative key `~row` holds only the usage that
             is charged to the quota itself.
+        counted: The part of `historical` that counts towards a share.
         weights: Fair Tree weight total of a quota's children.
         child_groups: A quota's children that are groups.
         groups_by_level: Those children as (row, level), by parent and then by a hash of the level.
@@ -79,6 +94,10 @@ class ShareCache:
         groups_depth: Maximum nesting of groups, or -1 if not computed.
         watched: Quotas on whose usage a cached queue order depends. A change to any of them empties
             the whole set, which marks that order as stale.
+        nominal_ranks: Results of `nominal.slot_ranks`. Valid until any usage changes.
+        sole_users: The result of `contested.refresh`, which must run again if `is_contest_stale`. No
+            share may be read from the cache until then.
+        has_contest_changed: Whether it has changed since the queue was last told.
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
@@ -86,11 +105,17 @@ class ShareCache:
     paths: dict[int, dict[tuple[int, int], SharePath]] = field(default_factory=dict)
     dominant: dict[Vector, int] = field(default_factory=dict)
     historical: dict[int, Share] = field(default_factory=dict)
+    counted: dict[int, Share] = field(default_factory=dict)
     weights: dict[int, int] = field(default_factory=dict)
     child_groups: dict[int, list[int]] = field(default_factory=dict)
     groups_by_level: dict[int, dict[int, list[tuple[int, Share]]]] = field(default_factory=dict)
     groups_depth: int = -1
     watched: dict[int, None] = field(default_factory=dict)
+    nominal_ranks: dict[Hashable, Column] = field(default_factory=dict)
+    pools: DedicatedPools | None = None
+    sole_users: SoleUsers = field(default_factory=dict)
+    is_contest_stale: bool = True
+    has_contest_changed: bool = False
 
     def clear(self) -> None:
         """Drop everything after a change to the weights, the tree or the fleet."""
@@ -104,16 +129,23 @@ class ShareCache:
         self.groups_by_level.clear()
         self.groups_depth = -1
         self.watched.clear()
+        self.counted.clear()
+        self.nominal_ranks.clear()
+        self.pools = None
+        self.is_contest_stale = True
 
     def invalidate(self, chain: Sequence[int]) -> None:
         """Drop the entries for a quota and its ancestors after its usage changed."""
         self.groups_by_level.clear()
+        self.nominal_ranks.clear()
+        self.is_contest_stale = True
         for row in chain:
             self.by_row.pop(row, None)
             self.groups.pop(row, None)
             self.paths.pop(row, None)
             if row in self.watched:
                 self.watched.clear()
-            if self.historical:  # Skip two lookups when Fair Tree is not in use.
-                self.historical.pop(row, None)
-                self.historical.pop(~row, None)
+            if self.historical or self.counted:  # Skip the lookups when Fair Tree is not in use.
+                for table in (self.historical, self.counted):
+                    table.pop(row, None)
+                    table.pop(~row, None)

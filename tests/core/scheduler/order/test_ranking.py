@@ -72,6 +72,7 @@ def test_open_reservation_counts_towards_fair_share(harness):
 
 def test_kind_without_capacity_counts_as_fully_used(harness):
     harness.submit_at(1001, provider("p", api_quota=1000), allocate("a", api_quota=1))
+    harness.submit_at(1001, allocate("b", api_quota=1000, wait_ms=5000))
     harness.submit_at(1002, commands.Drain("p"), provider("p", db_connections=5))
     assert drf.quota_share(harness.state, "a") == (1000, 1000)
 

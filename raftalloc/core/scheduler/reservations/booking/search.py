@@ -46,7 +46,13 @@ from raftalloc.core.placement.filters import (
 )
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.packing import TemplatePacker
-from raftalloc.core.placement.pools import growth_left, members_per_template, reserved_on_new_node
+from raftalloc.core.placement.pools import (
+    growth_left,
+    members_per_template,
+    prefers_dedicated,
+    reserved_on_new_node,
+    shared_rows,
+)
 from raftalloc.core.placement.reservations import (
     compile_reserved,
     cordoned_nodes,
@@ -407,7 +413,7 @@ class Planner:
         return slots
 
     def _whole_nodes(self, capacity: FreeCapacity) -> list[Slot]:
-        """Choose the smallest nodes that are entirely free, preferring fixed to elastic ones."""
+        """Choose the smallest nodes that are entirely free, preferring dedicated and then fixed ones."""
         state = self._state
         fleet = self._state.fleet
         sizes = fleet.matrix.capacity
@@ -415,8 +421,9 @@ class Planner:
         rows = np.flatnonzero(is_free & self._eligible)
         # Reserving an elastic node would keep the autoscaler from removing it.
         is_avoided = fleet.is_elastic[rows] & state.rules.adaptive_scaling
+        is_shared = shared_rows(state)[rows] & prefers_dedicated(state, self._demand)
         # The last key sorts first. The score of an entirely free node is a measure of its size.
-        order = np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided))
+        order = np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided, is_shared))
         rows = rows[order][: self._node_count]
         slots: list[Slot] = []
         for row in work.counted(rows.tolist(), 10):

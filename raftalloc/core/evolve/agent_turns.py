@@ -1,0 +1,107 @@
+"""Keep the turns of waiting agents current; see `state.queue.agent_turns`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from raftalloc.core import work
+from raftalloc.core.evolve import invalidation
+from raftalloc.core.fairshare import agents
+from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.queue.agent_turns import AgentTurns, WaitingAgent
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.root import State
+
+
+def join(state: State, pending: PendingRequest) -> None:
+    """Count a request for its agent, before it enters the queue."""
+    if not agents.takes_turns(state):
+        return
+    is_waiting = (pending.queued.agent_type, pending.queued.agent_id) in state.queue.turns.waiting
+    agent = _count_request(state, pending)
+    if not is_waiting:
+        agents.load_holdings(state, agent)
+    if update_turn(state, agent) and is_waiting:
+        invalidation.on_reordered(state)
+
+
+def join_all(state: State, requests: Collection[PendingRequest]) -> None:
+    """Do `join` for all requests, before the queue is built from them."""
+    if not (requests and agents.takes_turns(state)):
+        return
+    turns = state.queue.turns
+    for pending in work.counted(requests, 3):
+        _count_request(state, pending)
+    agents.load_all_holdings(state, turns.waiting)
+    for agent in work.counted(turns.waiting.values(), 2):
+        turns.set_turn(agent, agents.compute_turn(state, agent))
+
+
+def restart(state: State) -> None:
+    """Begin or stop taking turns. The caller must rebuild the buckets."""
+    state.queue.turns = AgentTurns()
+    for pending in work.counted(state.queue.requests.values(), 1):
+        pending.agent = None
+    join_all(state, state.queue.requests.values())
+
+
+def _count_request(state: State, pending: PendingRequest) -> WaitingAgent:
+    turns = state.queue.turns
+    name = pending.queued.agent_type, pending.queued.agent_id
+    agent = pending.agent = turns.waiting.get(name) or turns.add(name)
+    for kind in agents.requested_kinds(state, pending.queued):
+        agent.kinds[kind] = agent.kinds.get(kind, 0) + 1
+    return agent
+
+
+def leave(state: State, pending: PendingRequest) -> None:
+    """Stop counting a request that has left the queue."""
+    agent = pending.agent
+    if agent is None:
+        return
+    kind_count = len(agent.kinds)
+    for kind in agents.requested_kinds(state, pending.queued):
+        agent.kinds[kind] -= 1
+        if not agent.kinds[kind]:
+            del agent.kinds[kind]
+    if not agent.kinds:
+        state.queue.turns.remove(agent)
+    elif len(agent.kinds) < kind_count and update_turn(state, agent):
+        invalidation.on_reordered(state)
+
+
+def charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
+    """Add (+1) or remove (-1) an allocation in its agent's holdings, if that agent waits."""
+    cells = state.allocations.table.cells
+    text = state.strings.text
+    agent = state.queue.turns.waiting.get(
+        (text(cells["agent_type"][row]), text(cells["agent"][row]))
+    )
+    if agent is None:
+        return
+    agents.add_amounts(agent, [(kind, sign * amount) for kind, amount, _ in parts])
+    agent.served = max(agent.served, cells["token"][row])
+    # Other changes reach the queue through the share of the agent's own quota.
+    if update_turn(state, agent) and (cells["reservation_id"][row] or cells["replaces"][row]):
+        invalidation.on_reordered(state)
+
+
+def on_capacity_changed(state: State) -> None:
+    """Measure the holdings against the new size of the fleet."""
+    turns = state.queue.turns
+    totals = [agents.rounded_total(state, kind) for kind in range(len(state.kinds))]
+    if totals != turns.totals:
+        turns.totals = totals
+        for agent in work.counted(turns.waiting.values(), 1):
+            if agent.amounts:
+                update_turn(state, agent)
+
+
+def update_turn(state: State, agent: WaitingAgent) -> bool:
+    """Rank an agent by its holdings and last service. Return whether its turn changed."""
+    turn = agents.compute_turn(state, agent)
+    if turn == agent.turn:
+        return False
+    for head in state.queue.set_turn(agent, turn):
+        state.schedule_head_timers(head)
+    return True

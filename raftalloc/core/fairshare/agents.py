@@ -1,0 +1,112 @@
+"""Compute an agent's turn, which orders the requests whose quotas have equal shares.
+
+The agent that holds least goes first: its holdings are the largest fraction of the fleet that it has of
+any kind that it waits for. Among equals, the one whose last grant is oldest goes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.events import Queued
+from raftalloc.core.state.queue.agent_turns import AgentName, AgentTurn, WaitingAgent
+from raftalloc.core.state.root import State
+
+_WHOLE = 1 << 52
+"""Holdings of the whole fleet."""
+_TOTAL_BITS = 8
+
+
+def takes_turns(state: State) -> bool:
+    """Return whether the queue order makes agents take turns."""
+    return state.rules.contested_shares and state.queue.uses_shares()
+
+
+def rounded_total(state: State, kind: int) -> int:
+    """Return the leading bits of a kind's capacity, so that a new node rarely changes every turn."""
+    total = state.fleet.totals[kind]
+    shift = max(total.bit_length() - _TOTAL_BITS, 0)
+    return total >> shift << shift
+
+
+def compute_turn(state: State, agent: WaitingAgent) -> AgentTurn:
+    held = 0
+    for kind, amount in agent.amounts.items():
+        if kind in agent.kinds:
+            # A kind with no capacity left in the fleet counts as fully used.
+            held = max(held, amount * _WHOLE // max(rounded_total(state, kind), amount))
+    return held, agent.served
+
+
+def requested_kinds(state: State, queued: Queued) -> list[int]:
+    """Return the known kind columns of a request's primary demand."""
+    columns = (state.kinds.column(kind) for kind, _ in queued.mean_demand())
+    return [column for column in columns if column >= 0]
+
+
+def turn_of(state: State, queued: Queued) -> AgentTurn:
+    """Return the turn of a new or pending request's agent."""
+    turns = state.queue.turns
+    name = queued.agent_type, queued.agent_id
+    if agent := turns.waiting.get(name):
+        return agent.turn
+    agent = WaitingAgent(name, 0, turns.remembered.get(name, 0))
+    agent.kinds = dict.fromkeys(requested_kinds(state, queued), 1)
+    load_holdings(state, agent)
+    return compute_turn(state, agent)
+
+
+def load_holdings(state: State, agent: WaitingAgent) -> None:
+    """Find the allocations of an agent that begins to wait."""
+    type_number, id_number = map(state.strings.find, agent.name)
+    if min(type_number, id_number) < 0:
+        return  # The table stores interned strings, so no allocation has this agent.
+    table = state.allocations.table
+    work.spend(5 + table.high_water // 1_000)
+    (rows,) = (table.columns["agent"][: table.high_water] == id_number).nonzero()
+    # A free row has no ID.
+    rows = rows[
+        (table.columns["agent_type"][rows] == type_number) & (table.columns["id"][rows] > 0)
+    ]
+    _add_holdings(state, agent, state.charged_rows(rows))
+
+
+def load_all_holdings(state: State, agents: Mapping[AgentName, WaitingAgent]) -> None:
+    """Do `load_holdings` for many agents in one pass over the allocations."""
+    columns = state.allocations.table.columns
+    rows = state.charged_rows(state.allocations.live_rows())
+    work.spend(len(rows) // 10)
+    keys = columns["agent_type"][rows].astype(np.int64) << 32 | columns["agent"][rows]
+    order = keys.argsort(kind="stable")
+    rows, keys = rows[order], keys[order]
+    for agent in work.counted(agents.values(), 2):
+        type_number, id_number = map(state.strings.find, agent.name)
+        if min(type_number, id_number) >= 0:
+            key = type_number << 32 | id_number
+            _add_holdings(state, agent, rows[keys.searchsorted(key) : keys.searchsorted(key + 1)])
+
+
+def _add_holdings(state: State, agent: WaitingAgent, rows: Column) -> None:
+    if not len(rows):
+        return
+    work.spend(20 + len(rows) // 20)
+    columns = state.allocations.table.columns
+    agent.served = max(agent.served, int(columns["token"][rows].max()))
+    width = int(columns["kind_count"][rows].max())
+    totals = np.zeros(len(state.kinds), np.int64)
+    # The amounts beyond an allocation's last part are 0.
+    np.add.at(totals, columns["kinds"][rows, :width], columns["amounts"][rows, :width])
+    add_amounts(agent, enumerate(totals.tolist()))
+
+
+def add_amounts(agent: WaitingAgent, changes: Iterable[tuple[int, int]]) -> None:
+    """Add `(kind column, signed amount)` pairs to an agent's holdings."""
+    for kind, change in changes:
+        if amount := agent.amounts.get(kind, 0) + change:
+            agent.amounts[kind] = amount
+        else:
+            agent.amounts.pop(kind, None)

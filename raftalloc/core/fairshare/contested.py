@@ -1,0 +1,228 @@
+"""Select the holdings that count towards a quota's share: those that it takes from other quotas.
+
+Three things do not count:
+
+- a kind that nobody outside the quota's subtree holds or requests, if they use anything at all;
+- what is in use in the pools that are dedicated to that subtree alone; and
+- usage within the nominal quota. A pool's usage is part of that, as it is for borrowing and reclaim.
+
+The first makes a share depend on other quotas. `refresh` notices when that changes any share.
+Without the rule `contested_shares`, everything counts.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import replace
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare.hierarchy import historical_usage, is_group, ranking_path, top_rows
+from raftalloc.core.fairshare.nominal import nominal_amounts
+from raftalloc.core.model.events import Queued
+from raftalloc.core.state.quotas.shares import DedicatedPools, ShareCache, SoleUsers
+from raftalloc.core.state.quotas.tree import ROOT
+from raftalloc.core.state.quotas.usage_history import Amounts
+from raftalloc.core.state.root import State
+
+
+def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
+    """Return the part of a subtree's usage that counts. `unit` is the scale of holding one unit for ever.
+
+    With `~row`, the usage is that charged directly to a group, which has no pool or nominal of its own.
+    """
+    if not state.rules.contested_shares:
+        return usage
+    counted = {kind: amount for kind, amount in usage.items() if counts_kind(state, row, kind)}
+    if row < 0 or not (state.pools.by_tenant or state.quotas.lending.active):
+        return counted
+    exempt = np.maximum(pool_usage(state, row), _covered_by_nominal(state, row))
+    left = {kind: amount - unit * exempt.item(kind) for kind, amount in counted.items()}
+    return {kind: amount for kind, amount in left.items() if amount > 0}
+
+
+def _covered_by_nominal(state: State, row: int) -> Column:
+    """Return the usage up to which a subtree borrows nothing, by kind column."""
+    quotas = state.quotas
+    kinds = len(state.kinds)
+    if not quotas.lending.active:
+        return np.zeros(kinds, np.int64)
+    private_usage = quotas.used[row] + quotas.held[row] - quotas.lending.load[row]
+    covered: Column = nominal_amounts(state, np.array([row]))[0] + private_usage[:kinds]
+    return covered
+
+
+# Kinds
+
+
+def counts_kind(state: State, row: int, kind: int) -> bool:
+    """Return whether another quota holds or requests a kind. Tracked past usage counts as held.
+
+    A quota that is alone in the cluster ranks against nobody, so its share shows all that it holds.
+    """
+    by_kind = sole_users(state)
+    if row not in by_kind.get(kind, (row,)) or all(row in users for users in by_kind.values()):
+        return True
+    if not state.quotas.history.enabled:
+        return False
+    everyone, unit = historical_usage(state, state.quotas.row(ROOT))
+    own, _ = historical_usage(state, max(row, ~row))
+    return row in top_rows(state) or everyone.get(kind, 0) - own.get(kind, 0) >= unit
+
+
+def sole_users(state: State) -> SoleUsers:
+    if state.caches.shares.is_contest_stale:
+        refresh(state)
+    return state.caches.shares.sole_users
+
+
+def refresh(state: State) -> None:
+    """Find the sole users again, and drop the cached shares if they differ."""
+    cache = state.caches.shares
+    found = _find_sole_users(state) if state.rules.contested_shares else {}
+    if changes_shares(state, cache.sole_users, found):
+        cache.clear()
+        cache.has_contest_changed = True
+    cache.sole_users = found
+    cache.is_contest_stale = False
+
+
+def changes_shares(state: State, before: SoleUsers, after: SoleUsers) -> bool:
+    """Return whether a change of sole users may change which holdings count."""
+    if before == after:
+        return False
+    if state.quotas.history.enabled or _alone(before) != _alone(after):
+        return True
+    return _with_several_users(state, before) != _with_several_users(state, after)
+
+
+def _alone(by_kind: SoleUsers) -> list[int]:
+    """Return the positions outside of which nothing is held or requested."""
+    first = next(iter(by_kind.values()), ())
+    return [each for each in first if all(each in users for users in by_kind.values())]
+
+
+def _with_several_users(state: State, by_kind: SoleUsers) -> SoleUsers:
+    """Drop the kinds that one agent type uses. Like unused ones, they count for nobody."""
+    groups = state.quotas.child_rows
+    return {kind: users for kind, users in by_kind.items() if not users or users[0] in groups}
+
+
+def _find_sole_users(state: State) -> SoleUsers:
+    quotas = state.quotas
+    root = quotas.row(ROOT)
+    requested = state.queue.buckets.requested
+    totals = (quotas.used[root] + quotas.held[root]).tolist()
+    found = {}
+    for kind, (name, total) in enumerate(zip(state.kinds.names, totals, strict=False)):
+        if name in requested:
+            found[kind] = _sole_requesters(state, kind, total)
+        elif total and kind not in state.kinds.models:
+            found[kind] = _sole_holders(state, kind, total)
+    return found
+
+
+def _sole_requesters(state: State, kind: int, total: int) -> tuple[int, ...]:
+    """Return the positions that have all holdings of a kind, and all requests for it."""
+    agent_types = iter(state.queue.buckets.requested[state.kinds.names[kind]])
+    positions = _positions(state, state.quotas.row(next(agent_types)))
+    users = _holding_all(state, positions, kind, total)
+    for agent_type in agent_types:
+        if not users:
+            break
+        work.spend(3)
+        positions = _positions(state, state.quotas.row(agent_type))
+        users = tuple(each for each in users if each in positions)
+    return users
+
+
+def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:
+    quotas = state.quotas
+    work.spend(5 + len(quotas.names) // 200)
+    # The quotas that hold everything form one chain.
+    (rows,) = (quotas.used[:, kind] + quotas.held[:, kind] == total).nonzero()
+    deepest = max((_positions(state, row) for row in rows.tolist()), key=len)
+    return _holding_all(state, deepest, kind, total)
+
+
+def _holding_all(
+    state: State, positions: tuple[int, ...], kind: int, total: int
+) -> tuple[int, ...]:
+    quotas = state.quotas
+    users = tuple(each for each in positions if quotas.charged(max(each, ~each), kind) == total)
+    if users and users[0] < 0:
+        children = work.counted(quotas.child_rows[~users[0]], 1)
+        if any(quotas.charged(child, kind) for child in children):
+            return users[1:]
+    return users
+
+
+def _positions(state: State, row: int) -> tuple[int, ...]:
+    """Return the competing quotas that a quota's own work belongs to, leaf first."""
+    if row < 0 or row in top_rows(state):
+        return ()
+    path = tuple(ranking_path(state, row))
+    return (~row, *path) if is_group(state, row) else path
+
+
+def assuming_request(state: State, queued: Queued) -> State:
+    """Return a state in which a new request's kinds count as requested. Use it only to compute shares."""
+    if not state.rules.contested_shares:
+        return state
+    current = sole_users(state)
+    changed = {}
+    for name, _ in queued.mean_demand():
+        kind = state.kinds.column(name)
+        if kind >= 0 and current.get(kind) != ():
+            positions = _positions(state, state.quotas.row(queued.agent_type))
+            users = tuple(each for each in current.get(kind, positions) if each in positions)
+            if users != current.get(kind):
+                changed[kind] = users
+    if not (changed and changes_shares(state, current, current | changed)):
+        return state
+    hypothetical = copy(state)
+    cache = ShareCache(sole_users=current | changed, is_contest_stale=False)
+    hypothetical.caches = replace(state.caches, shares=cache)
+    return hypothetical
+
+
+# Dedicated pools
+
+
+def pool_usage(state: State, row: int) -> Column:
+    """Return what is allocated or held in the pools of a subtree alone, by kind column."""
+    pools = dedicated_pools(state)
+    if row not in pools.fleet_rows:
+        members = [
+            each for pool in pools.by_owner.get(row, ()) for each in state.fleet.members(pool)
+        ]
+        pools.fleet_rows[row] = np.array(members, np.int64)
+    members_array = pools.fleet_rows[row]
+    matrix = state.fleet.matrix
+    kinds = len(state.kinds)
+    work.spend(10 + len(members_array) // 20)
+    usage: Column = (matrix.used[members_array, :kinds] + matrix.held[members_array, :kinds]).sum(0)
+    return usage
+
+
+def dedicated_pools(state: State) -> DedicatedPools:
+    """Return the owners of each pool: the quotas that contain everything that it is dedicated to."""
+    cache = state.caches.shares
+    if cache.pools is None:
+        cache.pools = DedicatedPools()
+        for pool in work.counted(state.pools.by_name.values(), 5):
+            paths = [_positions(state, state.quotas.row(name)) for name in pool.dedicated_to]
+            common = (
+                row for path in paths[:1] for row in path if all(row in each for each in paths)
+            )
+            cache.pools.owners[pool.name] = [row for row in common if row >= 0]
+            for row in cache.pools.owners[pool.name]:
+                cache.pools.by_owner.setdefault(row, []).append(pool.name)
+    return cache.pools
+
+
+def pool_owners(state: State, fleet_row: int) -> list[int]:
+    """Return the quotas whose shares leave out the usage of a node or provider, leaf first."""
+    return dedicated_pools(state).owners.get(state.fleet.pool(fleet_row), [])

@@ -1,0 +1,154 @@
+"""Reference definitions of what counts towards a share, of nominal precedence and of agents' turns."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from typing import TYPE_CHECKING
+
+from raftalloc.core.model import commands
+from raftalloc.core.model.events import Queued
+from tests.core.oracle.quota_spec import forest_of
+
+if TYPE_CHECKING:
+    from tests.core.oracle.reference import World
+
+Holdings = dict[str, Fraction]
+SCALE = 1 << 20
+"""The resolution at which the used parts of nominal quotas compare."""
+
+
+def top_quotas(world: World) -> tuple[str, ...]:
+    """Return the quotas that do not compete."""
+    has_nominal = any(amount for _, amount in world.quotas["default"].allowance.nominal)
+    return ("root",) if has_nominal else ("root", "default")
+
+
+def requests_beside(world: World, new: Queued | None) -> list[Queued]:
+    return [each.queued for each in world.waiting.values()] + ([new] if new else [])
+
+
+def counted(
+    world: World, quota: str, held: Holdings, unit: Fraction, new: Queued | None, *, direct: bool
+) -> Holdings:
+    """Leave out uncontested kinds and the nominal. `direct` excludes the quota's descendants."""
+    competes = quota not in top_quotas(world)
+    rival_kinds = _rival_kinds(world, quota, new, direct=direct) if competes else set()
+    left = {}
+    for kind, amount in held.items():
+        if not rival_kinds or kind in rival_kinds or _was_used_by_others(world, quota, kind):
+            left[kind] = amount - (0 if direct else unit * _covered(world, quota, kind))
+    return {kind: amount for kind, amount in left.items() if amount > 0}
+
+
+def _rival_kinds(world: World, quota: str, new: Queued | None, *, direct: bool) -> set[str]:
+    users = [(name, kind) for _, kind, name, amount in world.charges(None) if name and amount]
+    users += [
+        (each.agent_type, kind) for each in requests_beside(world, new) for kind, _ in each.demand
+    ]
+    return {
+        kind
+        for name, kind in users
+        if name not in world.quotas or (name != quota if direct else quota not in world.path(name))
+    }
+
+
+def _was_used_by_others(world: World, quota: str, kind: str) -> bool:
+    (everyone, parts), (own, _) = world.past.used_by("root"), world.past.used_by(quota)
+    return world.past.is_on() and everyone.get(kind, 0) - own.get(kind, 0) >= parts
+
+
+def _has_lending(world: World) -> bool:
+    specs = (each.allowance for each in world.quotas.values())
+    return any(spec.nominal or spec.lending for spec in specs)
+
+
+def _covered(world: World, quota: str, kind: str) -> int:
+    """Return the usage at which a quota begins to borrow."""
+    if not _has_lending(world):
+        return 0
+    forest, names = forest_of(world, kind)
+    row = names.index(quota)
+    return forest.quota(row) + world.charged(quota, kind) - forest.usage(row)
+
+
+def nominal_rank(world: World, queued: Queued, new: Queued | None) -> tuple[int, int]:
+    """Return minus the depth of the deepest quota whose nominal a request is within, and its used part."""
+    if not _has_lending(world):
+        return 0, 0
+    kinds = [
+        kind
+        for kind in world.known_kinds()
+        if any(dict(each.allowance.nominal).get(kind) for each in world.quotas.values())
+    ]
+    forests = {kind: forest_of(world, kind) for kind in kinds}
+    needs = {kind: _start_needs(queued)[kind] for kind in kinds if kind in _start_needs(queued)}
+    if not needs:
+        return 0, 0
+    dominant = max(needs, key=lambda kind: _part(needs[kind], world.total(kind)))
+    path = [name for name in world.chain(queued.agent_type) if name not in top_quotas(world)]
+    for steps, quota in enumerate(path):
+        nominal = {kind: each.quota(names.index(quota)) for kind, (each, names) in forests.items()}
+        load = {kind: each.usage(names.index(quota)) for kind, (each, names) in forests.items()}
+        team = [
+            _start_needs(each)
+            for each in requests_beside(world, new)
+            if quota in world.chain(each.agent_type)
+        ]
+        if nominal[dominant] and all(
+            needs[kind] <= nominal[kind]
+            and any(load[kind] + each[kind] <= nominal[kind] for each in team if kind in each)
+            for kind in needs
+            if nominal[kind]
+        ):
+            return steps - len(path), max(_part(load[kind], nominal[kind]) for kind in kinds)
+    return 0, 0
+
+
+def _start_needs(queued: Queued) -> dict[str, int]:
+    members = (queued.terms.gang_min or queued.count) if queued.gang else 1
+    return {kind: amount * members for kind, amount in queued.demand}
+
+
+def _part(amount: int, whole: int) -> int:
+    return min(amount, whole) * SCALE // whole if whole else 0
+
+
+def takes_turns(world: World) -> bool:
+    return world.queue.order not in (commands.FIFO, commands.PRIORITY)
+
+
+def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
+    """Return the dominant part that an agent holds of the kinds that it waits for, and its last token."""
+    name = queued.agent_type, queued.agent_id
+    waiting = [each for each in requests_beside(world, None) if _agent(each) == name] or [queued]
+    grants = _grants(world, name)
+    parts = [Fraction(0)]
+    for kind in {kind for each in waiting for kind, _ in each.demand}:
+        if amount := sum(dict(grant.demand).get(kind, 0) for grant in grants):
+            total = world.total(kind)
+            total -= total % (1 << max(total.bit_length() - 8, 0))
+            parts.append(Fraction(amount, max(total, amount)))
+    return max(parts), max([world.served.get(name, 0), *(grant.token for grant in grants)])
+
+
+def record_services(world: World, waited: set[tuple[str, str]]) -> None:
+    """Note the tokens of the agents that wait, or did before the latest event. An empty queue forgets."""
+    if not (world.waiting and takes_turns(world)):
+        world.served.clear()
+        return
+    for name in waited | waiting_agents(world):
+        tokens = [grant.token for grant in _grants(world, name)]
+        world.served[name] = max([world.served.get(name, 0), *tokens])
+
+
+def waiting_agents(world: World) -> set[tuple[str, str]]:
+    return set(map(_agent, requests_beside(world, None)))
+
+
+def _agent(source) -> tuple[str, str]:
+    return source.agent_type, source.agent_id
+
+
+def _grants(world: World, name: tuple[str, str]) -> list:
+    own = (live for live in world.live.values() if _agent(live.grant) == name)
+    return [live.grant for live in own if not world.original_of(live)]
