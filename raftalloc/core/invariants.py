@@ -424,12 +424,9 @@ def _check_agent_turns(state: State) -> Iterator[str]:
         ):
             yield f"agent {name} has a stale turn or stale holdings"
     for bucket in work.counted(queue.buckets.by_key.values(), _ROW_COST):
-        requests = filter(None, map(queue.requests.get, work.counted(bucket.requests, 2)))
-        ranks = [
-            (not each.level, agents.turn_of(state, each.queued), each.queued.request_id)
-            for each in requests
-        ]
-        if ranks and min(ranks)[-1] != bucket.head:
+        requests = list(filter(None, map(queue.requests.get, work.counted(bucket.requests, 2))))
+        ranks = [(agents.turn_of(state, each.queued), each.queued.request_id) for each in requests]
+        if ranks and bucket.head != (bucket.oldest if requests[0].level else min(ranks)[1]):
             yield f"request {bucket.head} heads its bucket out of turn"
 
 

@@ -7,7 +7,13 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import GANG_PACK, PlacementSpec, Spread
+from raftalloc.core.model.placement_spec import (
+    GANG_PACK,
+    GANG_STRICT_SPREAD,
+    Affinity,
+    PlacementSpec,
+    Spread,
+)
 from raftalloc.core.model.quota_spec import Budget, QuotaOverrun
 from raftalloc.core.model.rules import RULES, RULES_2
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
@@ -216,3 +222,19 @@ def test_releasing_an_over_quota_victim_allows_a_plan(rules):
     harness.release(victim.subject)
     harness.submit(short)
     assert harness.values(Promised, "request_id") == [waiting.subject]
+
+
+@since_rules_2
+def test_reservation_that_changes_a_gangs_first_node_wakes_it(rules):
+    """The first member takes the roomiest node, and the other must follow it to that zone."""
+    zones = {"n1": "far", "n2": "near", "n3": "near"}
+    nodes = (node(name, cpu=2, attributes=(("zone", zone),)) for name, zone in zones.items())
+    harness = Harness(*nodes, rules=rules)
+    affinity = Affinity(key="zone", label=("workflow", "gang"))
+    terms = PlacementSpec(affinity=(affinity,), gang_layout=GANG_STRICT_SPREAD)
+    gang = allocate(cpu=1, count=2, gang=True, workflow_id="gang", wait_ms=HOUR, terms=terms)
+    waiting = harness.submit(gang)
+    assert not is_live(harness, waiting)
+    harness.submit(reserve("b", cpu=1, start_ms=harness.now_ms, duration_ms=HOUR))
+    harness.advance(1)
+    assert is_live(harness, waiting)

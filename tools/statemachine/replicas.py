@@ -9,8 +9,14 @@ from itertools import zip_longest
 from raftalloc.core import invariants, machine
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.commands import Allocate, Entry
-from raftalloc.core.model.events import Event, Promised, Unpromised
-from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.events import (
+    Event,
+    Promised,
+    ReservationMade,
+    ReservationOpened,
+    Unpromised,
+)
+from raftalloc.core.model.rules import RULES_1, RULES_3
 from raftalloc.core.scheduler.admission import REPLANS_MAX
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
@@ -33,6 +39,14 @@ EXPLAINED_SHARE = 0.1
 """The share of entries before which requests are explained."""
 
 
+class ReleasedDivergence(AssertionError):
+    """A divergence that release 0.1.0 has too, and that rules 1 therefore keep.
+
+    A reservation takes room on the node where a gang with topology rules would begin, so that the gang
+    now fits in another domain. Only a restored replica tries it again. This ends a seed without failing it.
+    """
+
+
 class Replicas:
     """The two states. Every failed check raises AssertionError.
 
@@ -44,6 +58,7 @@ class Replicas:
         self.live, self.twin = State.genesis(), State.genesis()
         self._loops = LoopDetector()
         self._busy_entries = 0
+        self._overlooks_gang = False
 
     def restore_twin(self) -> None:
         self.twin = decode_state(encode_state(self.live))
@@ -74,6 +89,7 @@ class Replicas:
         result = machine.apply(live, entry, index)
         records = list(result.events)
         self.trace += [record.event for record in records]
+        self._watch_gangs(rules_version, [record.event for record in records])
         if replay:
             machine.fold(self.twin, records, index=index, at_ms=entry.at_ms)
         else:
@@ -81,6 +97,8 @@ class Replicas:
             for ours, theirs in zip_longest(
                 [*records, *result.outcomes], [*other.events, *other.outcomes]
             ):
+                if ours != theirs and self._overlooks_gang:
+                    raise ReleasedDivergence
                 assert ours == theirs, f"diverged:\n  live: {ours}\n  twin: {theirs}"
         # Older versions have known futile grants, which must stay as released.
         if rules_version == RULES_VERSION:
@@ -92,6 +110,14 @@ class Replicas:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
             assert self._busy_entries <= BUSY_ENTRIES_MAX, "settle reaches no fixed point"
+
+    def _watch_gangs(self, rules_version: int, events: Sequence[Event]) -> None:
+        """Note whether a reservation has taken room since the gangs now pending were queued."""
+        pending = (each.queued for each in self.live.queue.requests.values())
+        has_gang = any(each.gang and each.terms.has_topology_rules for each in pending)
+        takes_room = any(isinstance(each, ReservationMade | ReservationOpened) for each in events)
+        may_overlook = has_gang and rules_version == RULES_1
+        self._overlooks_gang = may_overlook and (self._overlooks_gang or takes_room)
 
 
 def _check_plans_converge(events: Sequence[Event]) -> None:
@@ -114,7 +140,10 @@ def run_seed(seed: int, trace: list[object] | None = None) -> int:
             entry = next(entries)
             if rng.happens(EXPLAINED_SHARE):
                 replicas.explain_requests(entry)
-            replicas.apply(entry, replay=number < replayed)
+            try:
+                replicas.apply(entry, replay=number < replayed)
+            except ReleasedDivergence:
+                return count
             count += len(entry.envelopes)
         if count >= COMMANDS_PER_SEED or rng.random() < 0.2:
             replicas.check_states()

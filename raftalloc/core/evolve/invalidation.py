@@ -328,6 +328,10 @@ def on_booking_changed(
         state.caches.unplannable.clear()
     elif is_open and state.quotas.lending.active:
         wake_all_soon(state)  # Unlike a booking, an open reservation uses private quota first.
+    # With less room on its first choice, a gang's greedy placement may succeed in another domain.
+    # Rules 1 keep the decisions of release 0.1.0, which overlooks this.
+    if sign > 0 and state.queue.buckets.topology_request_count and state.rules.exact_wakeups:
+        wake_all_soon(state)
     if sign < 0 or is_open:
         _wake_agent_limits(state)
     if is_open:

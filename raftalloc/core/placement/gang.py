@@ -33,6 +33,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
+from raftalloc.core.placement.pools import prefers_dedicated, shared_rows
 from raftalloc.core.state.root import State
 
 
@@ -130,11 +131,17 @@ class _GangPlanner:
         open_domains = np.flatnonzero(is_open)
         if not len(open_domains):
             return -1
+        # Only the owner's dedicated nodes count here, so it is all zeros for other requests.
+        dedicated = np.zeros_like(spare)
+        if prefers_dedicated(self.state, self.demand):
+            dedicated = self._count_spare(capacity, candidates & ~shared_rows(self.state))
         if self.layout in (GANG_PACK, GANG_STRICT_PACK):
+            if self.chosen not in open_domains:
+                open_domains = _prefer(open_domains, dedicated >= remaining)
             return self._choose_to_pack(open_domains, spare, remaining, needed)
         # Spread: take a domain with the fewest members, and among those the one with most capacity.
         members = self.members[open_domains]
-        emptiest = open_domains[members == members.min()]
+        emptiest = _prefer(open_domains[members == members.min()], dedicated > 0)
         return int(emptiest[spare[emptiest].argmax()])
 
     def _choose_to_pack(
@@ -172,6 +179,12 @@ class _GangPlanner:
         spare = np.zeros(len(self.members), np.int64)
         np.add.at(spare, self.domains[rows], self._node_spare[rows])
         return spare
+
+
+def _prefer(domains: Column, is_preferred: Mask) -> Column:
+    """Return the preferred ones of some domains, or all if none is."""
+    preferred: Column = domains[is_preferred[domains]]
+    return preferred if len(preferred) else domains
 
 
 def _number_domains(state: State, key: str) -> tuple[Column, int]:

@@ -34,19 +34,24 @@ class Run:
 
 
 class Simulation:
-    """A cluster whose jobs run for `run_ms(grant)`. `successor` gives the request that follows a start."""
+    """A cluster whose jobs run for `run_ms(grant)`.
+
+    `successor` gives the request that follows a job's start or, with `follows_release`, its release.
+    """
 
     def __init__(
         self,
         *setup: Command,
         run_ms: Callable[[Granted], int],
         successor: Callable[[Granted], Allocate | None] = lambda _: None,
+        follows_release: bool = False,
     ) -> None:
         self.state = State.genesis()
         self.runs: list[Run] = []
         self.preemptions = 0
         self._run_ms = run_ms
         self._successor = successor
+        self._follows_release = follows_release
         self._releases: list[tuple[int, int, Granted]] = []
         self.submit(
             commands.SwitchRules(RULES_VERSION), *setup, at_ms=1
@@ -65,6 +70,10 @@ class Simulation:
             end_ms = self.state.now_ms + self._run_ms(grant)
             self.runs.append(Run(grant, self.state.now_ms, end_ms))
             heapq.heappush(self._releases, (end_ms, grant.allocation_id, grant))
+        if not self._follows_release:
+            self._submit_successors(grants)
+
+    def _submit_successors(self, grants: list[Granted]) -> None:
         if successors := list(filter(None, map(self._successor, grants))):
             self.submit(*successors)
 
@@ -75,6 +84,8 @@ class Simulation:
             if self._releases and self._releases[0][0] <= at_ms:
                 at_ms, allocation_id, grant = heapq.heappop(self._releases)
                 self.submit(Release(allocation_id, grant.token, grant.agent_id), at_ms=at_ms)
+                if self._follows_release:
+                    self._submit_successors([grant])
             else:
                 self.submit(commands.Tick(), at_ms=at_ms)
 

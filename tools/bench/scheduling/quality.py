@@ -4,7 +4,8 @@
 jobs, on one node as large as the largest job. It reports ratios to EASY backfill. A log in `KNOWN_LOGS`
 has its own machine and windows.
 
-`backlog` runs the workloads of `scheduling.backlog`, each with and without durations.
+`backlog` runs the workloads of `scheduling.backlog`, each with and without durations. `shares` does
+the same for `scheduling.shares`.
 
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
@@ -38,11 +39,11 @@ from raftalloc.replay.traces.formats import read_trace
 from raftalloc.replay.traces.tasks import Task, use_time_limit
 from raftalloc.replay.traces.workload import make_workload
 from tools.bench.registry import Bench, Context
-from tools.bench.scheduling import backlog, easy
+from tools.bench.scheduling import backlog, easy, shares
 from tools.support.trace_files import TRACES
 
 NAME: Final = "quality"
-CASES: Final = ("logs", "holds", "backlog")
+CASES: Final = ("logs", "holds", "backlog", "shares")
 WINDOW_JOBS: Final = 3_000
 WINDOWS_MAX: Final = 7
 KNOWN_LOGS: Final = {"curie_sample": (80_640, 2_000, (0, 2_000, 5_000))}
@@ -70,6 +71,9 @@ def measure(context: Context) -> None:
     if "backlog" in (context.cases or CASES):
         _measure_backlog(context, is_timed=False)
         _measure_backlog(context, is_timed=True)
+    if "shares" in (context.cases or CASES):
+        _measure_shares(context, is_timed=False)
+        _measure_shares(context, is_timed=True)
 
 
 def compare_with_easy(
@@ -195,6 +199,24 @@ def _measure_backlog(context: Context, *, is_timed: bool) -> None:
         add("largest error in a daily share", max(errors), "points")
 
 
+def _measure_shares(context: Context, *, is_timed: bool) -> None:
+    variant = "with durations" if is_timed else "without durations"
+    context.log(f"shares, {variant}")
+
+    def add(label: str, value: float, unit: str = "") -> None:
+        context.figures.add(NAME, f"{label}, {variant}", value, unit)
+
+    hours, seeds = (1, range(1)) if context.quick else (12, range(10))
+    add("cores of an owner of 14 of 16", shares.nominal_owner_cores(hours, is_timed=is_timed))
+    beside_database = shares.database_holder_percent(hours, is_timed=is_timed)
+    add("shared cores of a team with its own database", beside_database, "%")
+    beside_pool = shares.pool_holder_percent(hours, is_timed=is_timed)
+    add("shared cores of a team with its own pool", beside_pool, "%")
+    add("starts before a new agent", shares.starts_before_new_agent(is_timed=is_timed))
+    errors = (shares.max_min_error(seed, hours, is_timed=is_timed) for seed in seeds)
+    add("largest error of a random team or agent", max(errors), "points")
+
+
 BENCH: Final = Bench(
-    NAME, "waits beside EASY backfill, holds and backlogs", measure, lambda _: None
+    NAME, "waits beside EASY backfill, holds, backlogs and shares", measure, lambda _: None
 )

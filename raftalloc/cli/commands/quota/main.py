@@ -39,7 +39,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage quotas and budgets.")
 app.add_typer(rule.app, name="rule")
 
 _NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
-"""Settings whose deadlines are enforced only if the queue reclaims."""
+"""Settings whose deadlines are enforced only if the queue reclaims or, for a burst, preempts."""
 
 DiffRows = list[tuple[str, str, str, str]]
 """Diff rows of `(quota, setting, before, after)`."""
@@ -171,7 +171,8 @@ def _print_change(
         connection, [definition_from_usage(response.quota, response.quota.agent_type)]
     )
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
-        _warn_if_reclaim_off(connection)
+        is_burst = bool(settings.get("burst_allowance") or settings.get("burst_period"))
+        _warn_if_unenforced(connection, is_burst=is_burst)
 
 
 def _warn_about_kinds(connection: Connection, definitions: Iterable[quotas_pb2.QuotaNode]) -> None:
@@ -179,12 +180,21 @@ def _warn_about_kinds(connection: Connection, definitions: Iterable[quotas_pb2.Q
         output.print_line(f"warning: {warning}", error=True)
 
 
-def _warn_if_reclaim_off(connection: Connection) -> None:
-    """Warn that grace and burst deadlines have no effect while reclaim is off."""
+def _warn_if_unenforced(connection: Connection, *, is_burst: bool) -> None:
+    """Warn if nothing would end running work at a grace or burst deadline."""
     settings = connection.call(lambda client: client.queue.get_queue()).settings
-    if settings.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
-        message = "reclaim is off: over-quota allocations will not be ended at the deadline"
-        output.print_line(message, note="enable it with `raftalloc queue set --reclaim own`")
+    if settings.reclaim != queue_pb2.QueueSettings.RECLAIM_NONE:
+        return
+    preempts = settings.preemption == queue_pb2.QueueSettings.PREEMPTION_LOWER_PRIORITY
+    if is_burst and preempts:
+        from raftalloc.core.model.rules import RULES_5
+
+        if connection.call(lambda client: client.admin.status()).rules_version >= RULES_5:
+            return
+    message = "reclaim is off: over-quota allocations will not be ended at the deadline"
+    if is_burst and not preempts:
+        message += ", since preemption is off too"
+    output.print_line(message, note="enable reclaim with `raftalloc queue set --reclaim own`")
 
 
 def _diff_quota(quota: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None) -> DiffRows:

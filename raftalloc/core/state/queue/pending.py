@@ -147,8 +147,7 @@ class Queue:
         self.version += 1
         if self._by_type is not None:
             self._index_by_type(pending)
-        if pending.agent and (bucket.lines or len(bucket.requests) > 1):
-            self._join_line(bucket, pending.agent, queued.request_id)
+        self._join_line(bucket, pending)
         if bucket.head != queued.request_id:
             return False
         self._index_head(pending)
@@ -174,10 +173,7 @@ class Queue:
             if not self._by_type[queued.agent_type]:
                 del self._by_type[queued.agent_type]
         self.version += 1
-        if pending.agent and (lines := self.buckets.at(pending.slot).lines):
-            lines.remove(pending.agent, request_id)
-            if pending.agent.number not in lines.by_agent:
-                del pending.agent.slots[pending.slot]
+        self._leave_line(pending)
         bucket = self.buckets.remove(queued)
         if bucket is None or not (self._choose_head(bucket) or was_head):
             return 0
@@ -189,6 +185,7 @@ class Queue:
     ) -> list[int]:
         """Replace a request with one of another bucket. Return the heads of both buckets."""
         pending = self.requests[queued.request_id]
+        self._leave_line(pending)
         old_bucket = self.buckets.remove(pending.queued)
         self.buckets.update_shortest(pending.slot)
         new_bucket = self.buckets.insert(queued, node_needs, provider_needs)
@@ -196,6 +193,10 @@ class Queue:
         pending.slot = new_bucket.slot
         self._index_order(pending)
         self.version += 1
+        if old_bucket is not None:
+            self._choose_head(old_bucket)
+        if pending.agent:
+            self._build_lines(new_bucket)
         head_ids = [bucket.head for bucket in (old_bucket, new_bucket) if bucket is not None]
         for head_id in head_ids:
             self._index_head(self.requests[head_id])
@@ -215,22 +216,29 @@ class Queue:
                 heads.append(bucket.head)
         return heads
 
-    def _join_line(self, bucket: QueueBucket, agent: WaitingAgent, request_id: int) -> None:
-        """Put a bucket's new request in its agent's line, if the bucket has another agent."""
+    def _join_line(self, bucket: QueueBucket, pending: PendingRequest) -> None:
+        """Put a bucket's newest request in its agent's line, if the bucket has had another agent."""
         if bucket.lines is None:
-            first_id = bucket.oldest
-            first_agent = self.requests[first_id].agent
-            if first_agent is None or first_agent is agent:
-                return
-            bucket.lines = AgentLines()
-            bucket.first_in_turn = first_id
-            first_agent.slots[bucket.slot] = None
-            for earlier_id in work.counted(bucket.requests, 1):
-                if earlier_id != request_id:
-                    bucket.lines.add(first_agent, earlier_id)
-        bucket.lines.add(agent, request_id)
-        agent.slots[bucket.slot] = None
+            if self.requests[bucket.oldest].agent is not pending.agent:
+                self._build_lines(bucket)
+        elif pending.agent:
+            bucket.lines.add(pending.agent, pending.queued.request_id)
+            pending.agent.slots[bucket.slot] = None
+            self._choose_head(bucket)
+
+    def _build_lines(self, bucket: QueueBucket) -> None:
+        bucket.lines = AgentLines()
+        for request_id in work.counted(bucket.requests, 1):
+            if agent := self.requests[request_id].agent:
+                bucket.lines.add(agent, request_id)
+                agent.slots[bucket.slot] = None
         self._choose_head(bucket)
+
+    def _leave_line(self, pending: PendingRequest) -> None:
+        if pending.agent and (lines := self.buckets.at(pending.slot).lines):
+            lines.remove(pending.agent, pending.queued.request_id)
+            if pending.agent.number not in lines.by_agent:
+                del pending.agent.slots[pending.slot]
 
     def _choose_head(self, bucket: QueueBucket) -> bool:
         """Give a bucket's turn to its overdue request or its first agent. Return whether the head changed."""
