@@ -19,11 +19,15 @@ from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import check_registered
 
+_WITHOUT_KINDS: Final = (commands.Release, commands.Renew, commands.RenewWait)
+"""Frequent commands, which should not pay for the search."""
 _API_PRICE_HINT: Final = f"; for an API, end the name with one of :{', :'.join(BILLED_DIMENSIONS)}"
 
 
 def check_kinds(state: State, command: Command) -> None:
     """Raise InvalidRequest if a command uses a custom kind that is not registered."""
+    if isinstance(command, _WITHOUT_KINDS):
+        return
     kinds = state.kinds
     hint = _API_PRICE_HINT if isinstance(command, SetPrices) else ""
     for field, kind in _used_kinds(command):
@@ -41,7 +45,8 @@ def _used_kinds(command: Command) -> Iterator[tuple[str, str]]:
     match command:
         case commands.Allocate():
             for demand in all_demands(command.demand, command.terms):
-                yield from (("resources", kind) for kind, _ in demand)
+                for kind, _ in demand:
+                    yield "resources", kind
         case commands.Reserve() | commands.Resize() | Rebind():
             yield from (("resources", kind) for kind, _ in command.demand)
         case commands.SetQuota():

@@ -147,12 +147,14 @@ def vector(
         raise InvalidRequest(
             field, f"has too many resource kinds ({len(amounts)})", f"use at most {kinds_max}"
         )
-    for kind, amount in amounts.items():
+    # `items` is implemented in Python for a protobuf map.
+    pairs = sorted([(kind, amounts[kind]) for kind in amounts])
+    for kind, amount in pairs:
         if not (is_valid_kind(kind) or (models and is_model_kind(kind))):
             raise InvalidRequest(f"{field}.{sanitize_key(kind)}", *_describe_bad_kind(kind))
         if not low <= amount <= AMOUNT_MAX:
             raise InvalidRequest(f"{field}.{kind}", *_describe_bad_amount(kind, amount, low))
-    return tuple(sorted(amounts.items()))
+    return tuple(pairs)
 
 
 def one_of(field: str, value: str, choices: Collection[str]) -> str:

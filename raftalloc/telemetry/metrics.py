@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 
+_UNRECORDED_RPCS_MAX: Final = 128
 _LATENCY_SECONDS: Final = (
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
 )  # fmt: skip
@@ -405,7 +406,9 @@ class Metrics:
         self._rpcs = self._counter(
             "raftalloc_rpcs", "Completed RPCs, by method and gRPC status code.", "method", "code"
         )
-        self._rpc_series: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
+        self._unrecorded_rpcs: list[tuple[str, str, float | None]] = []
+        """Completed RPCs. Recording many at once takes far less time for each."""
+        self._open_rpc_count = 0
         self._rpcs_open = self._gauge("raftalloc_rpcs_open", "RPCs in progress, including streams.")
         self._handshakes = self._counter(
             "raftalloc_grpc_handshakes",
@@ -554,25 +557,33 @@ class Metrics:
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
         self.before_render()
+        self._record_rpcs()
         return generate_latest(_WithoutCreated(self._registry))
 
-    @_guarded
     def rpc_started(self) -> None:
         """Record the start of an RPC."""
-        self._rpcs_open.inc()
+        self._open_rpc_count += 1
 
-    @_guarded
     def rpc_done(self, method: str, code: str, seconds: float | None) -> None:
         """Record a completed RPC. `method` must be a known name, to bound label cardinality."""
-        self._rpcs_open.dec()
-        series = self._rpc_series.get((method, code))
-        if series is None:
-            series = self._rpcs.labels(method, code), self._rpc_seconds.labels(method)
-            self._rpc_series[method, code] = series
-        counter, latency = series
-        counter.inc()
-        if seconds is not None:  # The length of a long poll is not latency.
-            latency.observe(seconds)
+        self._open_rpc_count -= 1
+        self._unrecorded_rpcs.append((method, code, seconds))
+        if len(self._unrecorded_rpcs) >= _UNRECORDED_RPCS_MAX:
+            self._record_rpcs()
+
+    @_guarded
+    def _record_rpcs(self) -> None:
+        durations: dict[tuple[str, str], list[float | None]] = {}
+        for method, code, seconds in self._unrecorded_rpcs:
+            durations.setdefault((method, code), []).append(seconds)
+        self._unrecorded_rpcs.clear()
+        self._rpcs_open.set(self._open_rpc_count)
+        for (method, code), samples in durations.items():
+            self._rpcs.labels(method, code).inc(len(samples))
+            latency = self._rpc_seconds.labels(method)
+            for seconds in samples:
+                if seconds is not None:  # The length of a long poll is not latency.
+                    latency.observe(seconds)
 
     @_guarded
     def record_stall(self, seconds: float) -> None:

@@ -1,7 +1,8 @@
 """Tombstones of recently ended allocations, requests and reservations.
 
 They let a late renewal report why its allocation ended. There is no index by ID: each batch can add
-thousands, lookups are rare, and a vectorized scan takes microseconds. Each ID appears at most once.
+thousands, and a vectorized scan takes microseconds. The newest are scanned first, since the reply to a
+release needs one of them. Each ID appears at most once.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.model.records import EndedRecord
 
 TOMBSTONES_MAX: Final = 16_384
+_NEWEST: Final = 512
 _LAYOUT: Final = Layout(EndedRecord)
 _ID, _REASON, _AT_MS, _REPLACEMENT = range(4)
 """The rows of the ring, in the order of the fields of `EndedRecord`. Each tombstone is one column.
@@ -70,11 +72,15 @@ class Tombstones:
 
     def get(self, ended_id: int) -> EndedRecord | None:
         """Return an ID's tombstone, or None if it has none."""
-        # Unwritten columns hold garbage. Once the ring is full, the slice covers all of it.
-        (positions,) = (self._ring[_ID, : self._count] == ended_id).nonzero()
-        if not len(positions):
+        end = self._count % TOMBSTONES_MAX
+        # Unwritten columns hold garbage. Once the ring is full, the second slice covers all of it.
+        for first, stop in ((max(end - _NEWEST, 0), end), (0, self._count)):
+            (positions,) = (self._ring[_ID, first:stop] == ended_id).nonzero()
+            if len(positions):
+                break
+        else:
             return None
-        _, reason, at_ms, replacement = self._ring[:, positions.item(0)].tolist()
+        _, reason, at_ms, replacement = self._ring[:, first + positions.item(0)].tolist()
         return EndedRecord(ended_id, self._reasons.table[reason], at_ms, replacement)
 
     def reasons_at(self, at_ms: int) -> list[str]:

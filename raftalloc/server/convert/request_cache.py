@@ -146,11 +146,7 @@ class RequestCache:
             reject_unknown_fields(request)
             command = requests.parse_allocate(request, self._default_policy)
             if self._state is not None:
-                command = match_agent_type(self._state, command, request.agent_type, self._within)
-                if command.renews_wait and self._state.rules_version < RULES_3:
-                    # Older rules have no lease in the queue. Clients ask for one by default, so
-                    # drop the option instead of rejecting the request.
-                    command = replace(command, renews_wait=False)
+                command = fit_to_state(self._state, command, request.agent_type, self._within)
             if len(data) <= CACHED_REQUEST_BYTES_MAX and self._mark_seen(data):
                 if len(self._commands) >= CACHED_REQUESTS_MAX:
                     self._evict()
@@ -202,6 +198,18 @@ class RequestCache:
         """Evict the older half. Requests still in use are cached again on their next miss."""
         for key in list(self._commands)[: CACHED_REQUESTS_MAX // 2]:
             del self._commands[key]
+
+
+def fit_to_state(
+    state: State, command: commands.Allocate, explicit_type: str, within: Sequence[str]
+) -> commands.Allocate:
+    """Finish a converted request with what only the state knows: its quota and the rules."""
+    command = match_agent_type(state, command, explicit_type, within)
+    if command.renews_wait and state.rules_version < RULES_3:
+        # Older rules have no lease in the queue. Clients ask for one by default, so drop the option
+        # instead of rejecting the request.
+        return replace(command, renews_wait=False)
+    return command
 
 
 def reject_idempotency(request: allocator_pb2.AllocateRequest) -> None:

@@ -22,7 +22,7 @@ from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.constraints import COMPARISONS, find_contradiction, parse_decimal
 from raftalloc.core.model.node_assignments import UNCHECKED_AMOUNT_MAX
-from raftalloc.core.model.placement_spec import GangRole
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, GangRole, PlacementSpec
 from raftalloc.core.model.quantities import (
     ATTRIBUTES_MAX,
     DEVICE_UNITS,
@@ -142,11 +142,7 @@ def parse_allocate(
     agent_id = validation.required_name("agent_id", request.agent_id)
     agent_type = validation.optional_name("agent_type", request.agent_type)
     demand, models = parse_demand(request.resources, request.gpu_models)
-    terms = placement.parse_placement_spec(
-        request.terms, parse_demand, count=count, gang=request.gang
-    )
-    if request.terms.roles:
-        terms = replace(terms, roles=_parse_roles(request))
+    terms = _parse_terms(request, count) if request.HasField("terms") else NO_PLACEMENT_SPEC
     # A weighted mix of policies does not fit the command's `policy`, so it goes in `terms.scorers`.
     if not isinstance(default_policy, int):
         if not (request.policy or terms.scorers):
@@ -188,6 +184,13 @@ def parse_allocate(
     )
 
 
+def _parse_terms(request: allocator_pb2.AllocateRequest, count: int) -> PlacementSpec:
+    terms = placement.parse_placement_spec(
+        request.terms, parse_demand, count=count, gang=request.gang
+    )
+    return replace(terms, roles=_parse_roles(request)) if request.terms.roles else terms
+
+
 def _parse_roles(request: allocator_pb2.AllocateRequest) -> tuple[GangRole, ...]:
     """Convert the roles of a gang: groups of members that have their own resources and rules."""
     placement.check_roles(request)
@@ -217,6 +220,8 @@ def _check_unplaced(request: allocator_pb2.AllocateRequest) -> None:
 
 def _parse_requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
     """Return whether to requeue on preemption. The request must be preemptible and able to wait."""
+    if not request.on_preempt:
+        return False
     choices = allocator_pb2.AllocateRequest.OnPreempt
     if request.on_preempt not in choices.values():
         problem = f"{request.on_preempt} is not a valid choice"
@@ -498,7 +503,7 @@ def parse_demand(
         raise InvalidRequest("resources", "is empty", "request at least one resource")
     demand = validation.vector("resources", resources, KINDS_PER_REQUEST_MAX, 1)
     validation.max_items("gpu_models", models, MODELS_MAX)
-    gpu = resources.get(GPU, 0)
+    gpu = dict(demand).get(GPU, 0)
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
         problem = f"{format_quantity(GPU, gpu)} is not a valid number of GPUs"
         remedy = "request a fraction of one GPU or a whole number of GPUs"
@@ -506,7 +511,7 @@ def parse_demand(
     if models and not gpu:
         problem = "is set, but the request has no gpu"
         raise InvalidRequest("gpu_models", problem, "request gpu or omit gpu_models")
-    return demand, _parse_names("gpu_models", models)
+    return demand, _parse_names("gpu_models", models) if models else ()
 
 
 def parse_quota_names(field: str, names: Sequence[str]) -> tuple[str, ...]:
@@ -551,6 +556,8 @@ def parse_fencing_token(value: int) -> int:
 
 
 def parse_constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
+    if not values:
+        return ()
     validation.max_items("constraints", values, CONSTRAINTS_MAX)
     parsed = tuple(
         _parse_constraint(f"constraints[{row}]", value) for row, value in enumerate(values)

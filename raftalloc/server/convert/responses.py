@@ -7,6 +7,7 @@ cannot start.
 from __future__ import annotations
 
 from dataclasses import replace
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.node_values import from_layer
@@ -67,37 +68,55 @@ _BLOCKER_MESSAGES: Final = {
 """Messages for blockers that are not described by a count of matching nodes."""
 
 
+_RARE_FIELDS: Final = {
+    "reservation_id": "reservation_id",
+    "preempt_ms": "preempt_ms",
+    "preemptor_id": "preemptor",
+    "non_preemptible": "protected",
+    "requeue": "requeue",
+    "replacement_id": "replacement",
+    "migrate_ms": "migrate_ms",
+    "replaces_id": "replaces",
+}
+"""The fields of an Allocation message that are usually unset, with their names in the record."""
+_get_rare_values: Final = attrgetter(*_RARE_FIELDS.values())
+
+
 def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
     work.spend(25)
-    return types_pb2.Allocation(
-        id=record.allocation_id,
-        request_id=record.request_id,
-        state=_allocation_state(record),
-        agent_id=record.agent_id,
-        agent_type=record.agent_type,
-        workflow_id=record.workflow_id,
-        principal=record.principal,
-        priority=PRIORITIES[record.priority],
-        resources=dict(record.demand),
-        node_id=record.node_id,
-        suppliers=suppliers_by_kind(record.demand, record.suppliers),
-        devices=device_numbers(record.devices),
-        fencing_token=record.token,
-        granted_ms=record.granted_ms,
-        expires_ms=record.expires_ms,
-        ends_ms=record.ends_ms,
-        lease_ttl_ms=record.lease_ttl_ms,
-        reservation_id=record.reservation_id,
-        index=record.index,
-        preempt_ms=record.preempt_ms,
-        preemptor_id=record.preemptor,
-        non_preemptible=record.protected,
-        requeue=record.requeue,
-        replacement_id=record.replacement,
-        migrate_ms=record.migrate_ms,
-        replaces_id=record.replaces,
-        labels=dict(record.labels),
-    )
+    message = types_pb2.Allocation()
+    _fill_allocation(message, record)
+    return message
+
+
+def _fill_allocation(message: types_pb2.Allocation, record: records.Allocation) -> None:
+    """Every grant passes through here, and even a default value takes time to set."""
+    message.id = record.allocation_id
+    message.request_id = record.request_id
+    message.state = _allocation_state(record)
+    message.agent_id = record.agent_id
+    message.agent_type = record.agent_type
+    message.workflow_id = record.workflow_id
+    message.principal = record.principal
+    message.priority = PRIORITIES[record.priority]
+    message.node_id = record.node_id
+    message.fencing_token = record.token
+    message.granted_ms = record.granted_ms
+    message.expires_ms = record.expires_ms
+    message.ends_ms = record.ends_ms
+    message.lease_ttl_ms = record.lease_ttl_ms
+    message.index = record.index
+    resources, suppliers = message.resources, message.suppliers
+    for (kind, amount), supplier in zip(record.demand, record.suppliers, strict=True):
+        resources[kind] = amount
+        suppliers[kind] = supplier
+    if record.devices:
+        message.devices.extend(device_numbers(record.devices))
+    if record.labels:
+        message.labels.update(record.labels)
+    for field, value in zip(_RARE_FIELDS, _get_rare_values(record), strict=True):
+        if value:
+            setattr(message, field, value)
 
 
 def _allocation_state(record: records.Allocation) -> types_pb2.Allocation.State.ValueType:
@@ -503,14 +522,18 @@ def allocate_response(
         if pending is not None:
             response.queued.CopyFrom(queued_to_proto(pending, outcome))
         return response
-    response.granted.allocations.extend(
-        work.counted(_grant_members(state, envelope, outcome, result.granted[row]), 3)
-    )
+    live = result.granted[row]
+    members = response.granted.allocations
+    if len(live) == outcome.count:
+        for allocation in work.counted(live, 25):
+            _fill_allocation(members.add(), allocation)
+    else:
+        members.extend(work.counted(_grant_members(state, envelope, outcome, live), 3))
     command = durations.with_default(state, envelope.command)
     if not (command.duration_ms or command.reservation_id):
         # The request asked for no end, so any end was imposed to make way for a reservation.
         # The exception is a request that names its own reservation, and ends with it.
-        ends = [member.ends_ms for member in result.granted[row] if member.ends_ms]
+        ends = [member.ends_ms for member in live if member.ends_ms]
         response.granted.imposed_end_ms = 0 if command.reservation else min(ends, default=0)
     if pending is not None:  # Only some members have started.
         response.granted.queued.CopyFrom(queued_to_proto(pending, outcome))
@@ -523,9 +546,7 @@ def _grant_members(
     outcome: records.Outcome,
     live: tuple[records.Allocation, ...],
 ) -> list[types_pb2.Allocation]:
-    """Return all members of a grant. On a retry, some may already have ended."""
-    if len(live) == outcome.count:
-        return [allocation_to_proto(allocation) for allocation in live]
+    """Return all members of a grant for a retry, when some have already ended."""
     assert isinstance(envelope.command, Allocate)
     by_id = {allocation.allocation_id: allocation for allocation in live}
     members = []

@@ -32,7 +32,7 @@ from raftalloc.server.convert import (
 )
 from raftalloc.server.convert.batch_response import fill_columns
 from raftalloc.server.convert.largest_first import sort_largest_first
-from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.server.convert.request_cache import RequestCache, fit_to_state
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.servicers.writer import Writer
@@ -125,11 +125,15 @@ class AllocatorServicer:
         self, request: allocator_pb2.AllocateRequest, call: Call
     ) -> Steps[allocator_pb2.AllocateResponse]:
         """Grant, queue or reject one request."""
-        envelope = self._request_cache(call).parse_envelope(request, call.principal)
+        origin = requests.parse_origin(call.principal, request.idempotency)
+        command = requests.parse_allocate(request, self._default_policy)
+        within = call.scope.confined_to
+        command = fit_to_state(self._engine.state, command, request.agent_type, within)
+        envelope = CommandEnvelope(command, origin)
         result = yield from self._writer.commit(envelope, call)
         response = allocate_response(self._engine.state, envelope, result, 0)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
-            session = envelope.origin.session
+            session = origin.session
             response.follow_id = self._notices.follow_grant(call.principal, session, granted[0].id)
         return response
 

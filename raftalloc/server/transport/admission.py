@@ -75,7 +75,8 @@ class Admission:
         """Free a call's part of the window, or its place in the lane."""
         self._lanes[rank].pop(waker, None)
         self._load -= self._active.pop(waker, 0)
-        while self._load < self._window() and self._admit_next():
+        window = self._window()
+        while self._load < window and self._admit_next():
             pass
 
     async def run(

@@ -156,7 +156,6 @@ class Dispatcher:
 
     def _receive(self, rpc: Rpc, data: bytes, call: Call) -> Steps[bytes]:
         with self._interceptor.track(rpc, call, partial(_rank_call, rpc, data), len(data)):
-            self._check_serving(rpc)
             request = parse_request(rpc, data)
             rank = _rank_for_admission(rpc, request, len(data), call)
             steps = self._serve_frequent(rpc, request, call)
@@ -336,14 +335,14 @@ class Dispatcher:
     async def _handle_locally(
         self, rpc: Rpc, request: Message, call: Call, rank: int | None = None
     ) -> Message:
-        """Handle a call on behalf of a task. With a `rank`, wait for admission."""
+        """Handle a call on behalf of a task. See `_rank_for_admission` for `rank`."""
         if rpc.is_frequent:
             steps = self._serve_frequent(rpc, request, call)
             if STREAM in call.metadata:  # The gate orders it among the stream's batches.
                 return await self._gate.run(partial(self._intake.run, steps, call, at_once=True))
             return await self._intake.run(steps, call, rank, is_poll=rpc.long_poll)
         handle = partial(self._handle_in_gate, rpc, request, call)
-        if rank is None:
+        if rank is None or rank == CRITICAL:
             return await handle()
         assert call.timeout_seconds is not None, "the interceptor sets a timeout"
         return await self._admission.run(rank, call.timeout_seconds, handle)
@@ -514,6 +513,7 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
 def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> int | None:
     """Return the rank at which a write waits for admission, or None if the call starts at once.
 
+    A CRITICAL call does not wait either, but the intake loop needs to know of it.
     Large batches take their own turns, and the messages of a stream must stay in order.
     """
     if rpc.audit != "write" or size > BULK_BYTES_MIN or STREAM in call.metadata:
@@ -526,7 +526,7 @@ def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> in
     if isinstance(request, allocator_pb2.ReleaseRequest):
         return ESSENTIAL
     rank = rank_unparsed(request)
-    return rank if rank < CRITICAL else None
+    return rank if rank <= CRITICAL else None
 
 
 def _has_shed_rows(rpc: Rpc, response: bytes) -> bool:

@@ -3,6 +3,7 @@
 The intake loop takes every call that is ready, whether it has just arrived, its entry has been applied or
 its subject has changed, and advances them all in one step of the gate. The proposer cannot run in between,
 so the commands of one batch share a log entry. Nothing waits for company: batches grow only with load.
+CRITICAL calls go first, and keep the batches small while they are open.
 
 A call is a generator (see `service.steps`), and has no task or timer of its own. This module schedules
 calls, and knows nothing of messages, the state or Raft.
@@ -15,7 +16,7 @@ from collections import deque
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftalloc.api.ranks import ESSENTIAL
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL
 from raftalloc.core import work
 from raftalloc.memory import drop_tracebacks
 from raftalloc.server.transport.admission import WAIT_SHARE
@@ -35,9 +36,12 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 BATCH_WRITES_MAX: Final = 1_024
+HURRIED_BATCH_MAX: Final = 16
+"""The other calls in a batch while a CRITICAL one is open, since each stage of its entry waits for a batch."""
 BATCH_POLLS_MAX: Final = 128
 """Long polls come last in a batch, so that a mass wake-up delays an entry by only this many."""
-_STEP_COST: Final = 30
+_STEP_COST: Final = 150
+"""Includes reading and writing the call's messages, which happens while the gate pauses."""
 
 
 class Intake:
@@ -49,6 +53,8 @@ class Intake:
         self.timeouts = TimerWheel(clock)
         self._clock = clock
         self._admission = admission
+        self._open_critical = 0
+        self._ready_critical: deque[Ticket] = deque()
         self._ready_writes: deque[Ticket] = deque()
         self._ready_polls: deque[Ticket] = deque()
         self._is_scheduled = False
@@ -64,35 +70,41 @@ class Intake:
         return ticket
 
     def in_turn(self, steps: Steps[Result], call: Call, rank: int | None) -> Steps[Result]:
-        """Run `steps` in the loop, within the call's deadline. With a `rank`, wait for admission."""
+        """Run `steps` in the loop, within the call's deadline. A `rank` other than CRITICAL waits for admission."""
         ticket = call.waker
         assert isinstance(ticket, Ticket), "the call was not started by the intake loop"
         seconds = call.timeout_seconds
         assert seconds is not None, "the interceptor sets a timeout"
+        is_critical = rank == CRITICAL
+        if is_critical:
+            ticket.queue = self._ready_critical
+        lane = None if is_critical else rank
+        self._open_critical += is_critical
         try:
-            if rank is None or self._admission.enter(ticket, rank):
+            if lane is None or self._admission.enter(ticket, lane):
                 ticket.set_timeout(seconds)
                 ticket.set_result(None)
                 yield None
             else:
-                yield from self._wait_for_admission(ticket, rank, seconds)
+                yield from self._wait_for_admission(ticket, lane, seconds)
             return (yield from steps)
         finally:
-            if rank is not None:
-                self._admission.leave(ticket, rank)
+            self._open_critical -= is_critical
+            if lane is not None:
+                self._admission.leave(ticket, lane)
 
     def _wait_for_admission(self, ticket: Ticket, rank: int, seconds: float) -> Steps[None]:
-        if rank == ESSENTIAL:
+        if rank == ESSENTIAL:  # It is never shed.
             ticket.set_timeout(seconds)
             yield None
             return
-        deadline = self._clock.monotonic() + seconds
-        ticket.set_timeout(seconds * WAIT_SHARE)
+        wait_seconds = seconds * WAIT_SHARE
+        ticket.set_timeout(wait_seconds)
         try:
             yield None
         except TimeoutError:
-            raise self._admission.shed(rank, seconds * WAIT_SHARE) from None
-        ticket.set_timeout(deadline - self._clock.monotonic())
+            raise self._admission.shed(rank, wait_seconds) from None
+        ticket.extra_seconds = seconds - wait_seconds
 
     async def run(
         self,
@@ -138,25 +150,31 @@ class Intake:
 
     def _run_batch(self) -> None:
         try:
+            self._advance(self._ready_critical, BATCH_WRITES_MAX, BATCH_WRITES_MAX)
             # A finished write admits a waiting one, which joins this batch.
-            _advance(self._ready_writes, BATCH_WRITES_MAX)
-            _advance(self._ready_polls, BATCH_POLLS_MAX)
+            self._advance(self._ready_writes, BATCH_WRITES_MAX, HURRIED_BATCH_MAX)
+            self._advance(self._ready_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
         finally:
             self._is_scheduled = False
-            if self._ready_writes or self._ready_polls:
+            if self._ready_critical or self._ready_writes or self._ready_polls:
                 self.schedule()
 
-
-def _advance(ready: deque[Ticket], count_max: int) -> None:
-    for _ in range(count_max):
-        if not ready:
-            return
-        work.spend(_STEP_COST)
-        ready.popleft().advance()
+    def _advance(self, ready: deque[Ticket], count_max: int, hurried_max: int) -> None:
+        """A CRITICAL call can arrive midway, because the gate pauses a long step."""
+        count = 0
+        while ready and count < (hurried_max if self._open_critical else count_max):
+            work.spend(_STEP_COST)
+            ready.popleft().advance()
+            count += 1
 
 
 class Ticket:
-    """One call in the intake loop, and its `Waker`."""
+    """One call in the intake loop, and its `Waker`.
+
+    Attributes:
+        queue: Where the call waits for a batch once it is ready.
+        extra_seconds: Postpones the timeout, at no cost to a call that ends before it.
+    """
 
     __slots__ = (
         "_context",
@@ -164,18 +182,20 @@ class Ticket:
         "_intake",
         "_is_ready",
         "_on_done",
-        "_queue",
         "_steps",
         "_task",
         "_timeout_slot",
         "_value",
+        "extra_seconds",
+        "queue",
     )
 
     def __init__(
         self, intake: Intake, queue: deque[Ticket], steps: Steps[Any], on_done: OnDone
     ) -> None:
         self._intake = intake
-        self._queue = queue
+        self.queue = queue
+        self.extra_seconds = 0.0
         self._steps: Steps[Any] | None = steps
         self._on_done: OnDone | None = on_done
         self._context = copy_context()
@@ -193,7 +213,7 @@ class Ticket:
         if not self._is_ready:
             self._is_ready = True
             self._value = result
-            self._queue.append(self)
+            self.queue.append(self)
             self._intake.schedule()
 
     def set_exception(self, error: BaseException, /) -> None:
@@ -210,14 +230,15 @@ class Ticket:
             self.set_exception(asyncio.CancelledError())
 
     def set_timeout(self, seconds: float) -> None:
-        """Raise TimeoutError in the call after `seconds`, instead of at any earlier time set."""
-        timeouts = self._intake.timeouts
-        if self._timeout_slot:
-            timeouts.discard(self._timeout_slot, self._expire)
-        self._timeout_slot = timeouts.add(seconds, self._expire)
+        """Raise TimeoutError in the call after `seconds`."""
+        self._timeout_slot = self._intake.timeouts.add(seconds, self._expire)
 
     def _expire(self) -> None:
-        self.set_exception(TimeoutError())
+        if self.extra_seconds:
+            self.set_timeout(self.extra_seconds)
+            self.extra_seconds = 0.0
+        else:
+            self.set_exception(TimeoutError())
 
     def advance(self) -> None:
         """Run the call's next step, if it is ready."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
@@ -318,7 +318,7 @@ class CallStream:
             result.code = status.code.value[0]
             result.message = status.text
             call.trailing.update(status.trailing)
-        _set_trailers(result, call)
+        result.MergeFromString(_encode_trailers(*call.trailing.items()))
         self._send(message, _reply_delay(call))
 
     def _send(self, message: MultiplexResponse, delay: float = 0) -> None:
@@ -375,7 +375,10 @@ def _reply_delay(call: Call) -> float:
     return SHED_REPLY_DELAY_SECONDS if RETRY_AFTER in call.trailing and has_time else 0
 
 
-def _set_trailers(result: UnaryResult, call: Call) -> None:
-    for key, value in call.trailing.items():
-        if value:
-            result.trailers[key] = value.encode() if isinstance(value, str) else value
+@lru_cache(maxsize=16)
+def _encode_trailers(*trailing: tuple[str, str | bytes]) -> bytes:
+    """Encode a result that has only trailers, which the calls of one entry share."""
+    trailers = {
+        key: value.encode() if isinstance(value, str) else value for key, value in trailing if value
+    }
+    return UnaryResult(trailers=trailers).SerializeToString()

@@ -46,7 +46,7 @@ from raftalloc.core.model.throttle import AcquirePermit
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.core.model.commands import Command, CommandEnvelope
     from raftalloc.service.steps import Waker
 
 ESSENTIAL: Final = CRITICAL + 1
@@ -70,6 +70,9 @@ def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
     work cannot crowd out renewals or delay CRITICAL calls. For the same reason, a large batch of
     releases waits with HIGH work.
     """
+    if type(commands) is tuple and len(commands) == 1:
+        rank = _rank_command(commands[0].command)
+        return rank, rank
     ranks: list[int] = []
     if isinstance(commands, CommandColumns):
         for columns in commands.commands.columns.values():
@@ -81,19 +84,20 @@ def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
             else:
                 ranks.append(MEDIUM if kind in _UNPRIORITIZED else ESSENTIAL)
     else:
-        for envelope in commands:
-            command = envelope.command
-            if isinstance(command, _PRIORITIZED):
-                ranks.append(command.priority)
-            elif isinstance(command, AcquirePermit):  # Never part of a columnar batch.
-                ranks.append(command.caller.priority)
-            else:
-                ranks.append(MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL)
+        ranks = [_rank_command(envelope.command) for envelope in commands]
     lowest = min(ranks)
     highest = max(ranks)
     if lowest >= CRITICAL:
         return lowest, lowest
     return min(highest, CRITICAL), min(highest, HIGH)
+
+
+def _rank_command(command: Command) -> int:
+    if isinstance(command, _PRIORITIZED):
+        return command.priority
+    if isinstance(command, AcquirePermit):  # Never part of a columnar batch.
+        return command.caller.priority
+    return MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL
 
 
 def should_shed(rank: int, *, count: int, pending: int, limit: int) -> bool:
@@ -105,7 +109,13 @@ def should_shed(rank: int, *, count: int, pending: int, limit: int) -> bool:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """The commands of one call. `stream` identifies calls that must stay in order, if any."""
+    """The commands of one call.
+
+    Attributes:
+        stream: Identifies calls that must stay in order, if any.
+        bulk_releases: The number of commands, if they are a large batch of releases.
+        is_urgent: Whether bulk work pauses for the call.
+    """
 
     commands: Sequence[CommandEnvelope]
     waker: Waker
@@ -113,6 +123,8 @@ class Proposal:
     stream: str
     queued_ms: int
     arrival: int = 0
+    bulk_releases: int = 0
+    is_urgent: bool = False
 
 
 class Backlog:

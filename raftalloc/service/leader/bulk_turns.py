@@ -57,18 +57,25 @@ class BulkTurns:
     def expects_urgent_calls(self) -> bool:
         return self.clock.monotonic() < self._expected_until
 
+    def begin_urgent_call(self) -> None:
+        """Pause bulk work until `end_urgent_call`."""
+        self._urgent_calls += 1
+        self._expected_until = self.clock.monotonic() + EXPECT_SECONDS
+
+    def end_urgent_call(self) -> None:
+        self._urgent_calls -= 1
+        if not self._urgent_calls:
+            for resume in self._paused:
+                resume.set()
+
     @contextmanager
     def urgent_call(self) -> Iterator[None]:
         """Pause bulk work within the block."""
-        self._urgent_calls += 1
-        self._expected_until = self.clock.monotonic() + EXPECT_SECONDS
+        self.begin_urgent_call()
         try:
             yield
         finally:
-            self._urgent_calls -= 1
-            if not self._urgent_calls:
-                for resume in self._paused:
-                    resume.set()
+            self.end_urgent_call()
 
     async def wait_for_turn(self, commands: int) -> None:
         """Wait before a step of bulk work, so that no two share an event loop iteration."""

@@ -16,7 +16,6 @@ stall, the next entry begins with `TakeLead` too (`lease_grace`).
 from __future__ import annotations
 
 import asyncio
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -63,7 +62,7 @@ from raftalloc.service.leader.lease_grace import due_extension_ms
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
@@ -223,22 +222,27 @@ class Proposer:
             ReplicaFailed: The replica has stopped.
         """
         result: asyncio.Future[ProposalResult] = asyncio.get_running_loop().create_future()
-        with self._pending(commands, result, stream, delay):
+        proposal = self._enqueue(commands, result, stream, delay)
+        try:
             return await result
+        finally:
+            self._dismiss(proposal)
 
     def commit(
         self, commands: Sequence[CommandEnvelope], waker: Waker, *, stream: str, delay: float
     ) -> Steps[ProposalResult]:
         """Like `submit`, but for a call in the intake loop."""
-        with self._pending(commands, waker, stream, delay):
+        proposal = self._enqueue(commands, waker, stream, delay)
+        try:
             result: ProposalResult = yield None
-            return result
+        finally:
+            self._dismiss(proposal)
+        return result
 
-    @contextmanager
-    def _pending(
+    def _enqueue(
         self, commands: Sequence[CommandEnvelope], waker: Waker, stream: str, delay: float
-    ) -> Iterator[None]:
-        """Queue a proposal, and count it while the block waits for `waker`."""
+    ) -> Proposal:
+        """Queue a proposal, which counts as pending until `_dismiss`."""
         if self._close_error is not None:
             raise self._close_error
         if not 1 <= len(commands) <= self._batch_commands:
@@ -264,17 +268,19 @@ class Proposer:
                 self._queue_deferred()
             self._queue.add(proposal)
             self._wake.set()
-        releases = len(commands) if rank == ESSENTIAL and lane < CRITICAL else 0
         self._pending_commands += len(commands)
-        self._pending_releases += releases
-        try:
-            if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
-                yield from self._expedite(proposal)
-            else:
-                yield
-        finally:
-            self._pending_commands -= len(commands)
-            self._pending_releases -= releases
+        if rank == ESSENTIAL and lane < CRITICAL:
+            proposal.bulk_releases = len(commands)
+            self._pending_releases += len(commands)
+        if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
+            self._expedite(proposal)
+        return proposal
+
+    def _dismiss(self, proposal: Proposal) -> None:
+        self._pending_commands -= len(proposal.commands)
+        self._pending_releases -= proposal.bulk_releases
+        if proposal.is_urgent:
+            self.bulk_turns.end_urgent_call()
 
     def _defer(self, proposal: Proposal, delay: float) -> None:
         self._deferred.append(proposal)
@@ -299,16 +305,15 @@ class Proposer:
         self._deferred_timer = None
         self._wake.set()
 
-    def _expedite(self, proposal: Proposal) -> Iterator[None]:
-        """Yield once, while bulk work delays a small CRITICAL call as little as possible."""
+    def _expedite(self, proposal: Proposal) -> None:
+        """Have bulk work delay a small CRITICAL call as little as possible."""
         self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
         if proposal.stream:  # Express entries could reorder a stream.
-            yield
             return
         if self._is_busy_with_bulk:
             self._wake_express.set()
-        with self.bulk_turns.urgent_call():
-            yield
+        proposal.is_urgent = True
+        self.bulk_turns.begin_urgent_call()
 
     def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
         """Raise Overloaded if a batch would be shed, so that it need not be parsed.
