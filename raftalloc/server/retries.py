@@ -4,6 +4,8 @@
 dispatcher asks `RetryDetector` whether the request repeats an applied write. If so, it handles the
 call again with `Call.refusal` set. Such a call passes the limits, and `Writer` answers it from the
 stored outcomes without a log entry. Calls that are not refused pay nothing for this.
+
+A first attempt that timed out may still be in flight, so the leader waits for such entries before it looks.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.proposer import Proposer
 
 CATCHING_UP_MAX: Final = 1_024
 """Small refused calls that a follower holds while it catches up."""
@@ -59,7 +62,10 @@ _IdempotencyColumns: Final = unparsed.build_collecting_type(
 class RetryDetector:
     """Recognizes a retry by its session, key or permit, without converting the request."""
 
-    def __init__(self, engine: Engine, authorizer: Authorizer, leadership: Leadership) -> None:
+    def __init__(
+        self, engine: Engine, authorizer: Authorizer, leadership: Leadership, proposer: Proposer
+    ) -> None:
+        self._proposer = proposer
         self._engine = engine
         self._authorizer = authorizer
         self._leadership = leadership
@@ -84,6 +90,7 @@ class RetryDetector:
         """Return whether any operation of a request has been applied. Call this outside the gate."""
         if not _can_be_retry(rpc):
             return False
+        await self._proposer.wait_for_abandoned()
         is_small = isinstance(request, bytes) and len(request) <= BULK_BYTES_MIN
         is_follower = not self._leadership.is_active_leader
         if is_follower and is_small and self._catching_up < CATCHING_UP_MAX:

@@ -23,13 +23,15 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 SEARCHED_ITEMS_MAX: Final = 10_000
 """These bound the search for a path. A larger request or a longer list is rejected without one."""
 _BYTES_PER_WORK_UNIT: Final = 32
+_UNCOUNTED_BYTES_MAX: Final = 256
 _REMEDY: Final = "omit it or upgrade the server"
 
 
 def reject_unknown_fields(request: Message) -> None:
     """Raise InvalidRequest if a request has an unknown field at any depth."""
     data = request.SerializeToString()
-    work.spend(len(data) // _BYTES_PER_WORK_UNIT)
+    if len(data) > _UNCOUNTED_BYTES_MAX:
+        work.spend(len(data) // _BYTES_PER_WORK_UNIT)
     if not has_unknown_fields(request, data):
         return
     work.spend(len(data) // _BYTES_PER_WORK_UNIT)

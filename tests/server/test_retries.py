@@ -17,6 +17,7 @@ from raftalloc.server.transport import interceptors
 from raftalloc.server.transport.admission import Admission
 from raftalloc.service.fsm.gate import WORK_BUDGET
 from raftalloc.service.leader import backlog
+from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.space_guard import SpaceGuard
 from tests.server.support.calls import (
     PACKAGE,
@@ -27,6 +28,7 @@ from tests.server.support.calls import (
     response_class,
 )
 from tests.server.support.cluster import running_cluster
+from tools.support.waiting import until
 
 LIMITS = ["disk", "queue", "calls", "rate", "admission"]
 CALLER = {"name": "llm", "agent_id": "a"}
@@ -287,5 +289,34 @@ def test_stream_accepts_new_work_again_once_its_refused_retry_is_answered(tmp_pa
             keys.put_nowait("new")
             keys.put_nowait("")
             assert [each.replayed async for each in responses] == [False]
+
+    run(scenario())
+
+
+def test_refused_retry_waits_for_its_abandoned_first_attempt(tmp_path, run, refusing, monkeypatch):
+    propose = Proposer._propose
+
+    async def scenario():
+        is_in_flight, may_commit = asyncio.Event(), asyncio.Event()
+
+        async def hold(proposer, data):
+            if b"slow" in data:
+                is_in_flight.set()
+                await may_commit.wait()
+            return await propose(proposer, data)
+
+        monkeypatch.setattr(Proposer, "_propose", hold)
+        request = allocate_request(agent_id="slow", idempotency={"key": "k"})
+        async with embedded_transport(tmp_path) as transport:
+            await register(transport)
+            first = asyncio.create_task(call(transport, "Allocator/Allocate", request))
+            await is_in_flight.wait()
+            first.cancel()
+            await asyncio.wait([first])
+            with refusing("calls"):
+                retry = asyncio.create_task(call(transport, "Allocator/Allocate", request))
+                await until(lambda: transport._dispatcher._retries._held_calls or retry.done())
+                may_commit.set()
+                assert (await retry).replayed
 
     run(scenario())

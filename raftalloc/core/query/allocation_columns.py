@@ -118,10 +118,13 @@ class AllocationBatch:
         numbers = dict(zip(_SCALAR_COLUMNS, self._numbers[:, position].tolist(), strict=True))
         location = self.locations[self.location_index.item(position)]
         count = numbers["kind_count"]
-        kinds = self._kinds[:count, position]
-        amounts = self._amounts[:count, position]
-        kind_names = map(self._kind_names.__getitem__, kinds.tolist())
-        demand = tuple(zip(kind_names, amounts.tolist(), strict=True))
+        kinds, amounts, names = self._kinds, self._amounts, self._kind_names
+        demand = tuple(
+            [
+                (names[kinds.item(part, position)], amounts.item(part, position))
+                for part in range(count)
+            ]
+        )
         return _build_record(numbers, self._names.__getitem__, demand, location)
 
 
@@ -153,7 +156,7 @@ def _build_record(
         demand=demand,
         node_id=location.node_id,
         suppliers=location.suppliers,
-        devices=tuple((str(device), location.device_amount) for device in location.devices),
+        devices=tuple([(str(device), location.device_amount) for device in location.devices]),
         token=numbers["token"],
         granted_ms=numbers["granted_ms"],
         expires_ms=numbers["expires_ms"],
@@ -238,7 +241,7 @@ class Grants:
     def __getitem__(self, outcome: int) -> tuple[Allocation, ...]:
         first = self._firsts.item(outcome)
         end = self._ends.item(outcome)
-        return tuple(self.batch.record(position) for position in range(first, end))
+        return tuple(map(self.batch.record, range(first, end)))
 
     def __iter__(self) -> Iterator[tuple[Allocation, ...]]:
         return map(self.__getitem__, range(len(self)))

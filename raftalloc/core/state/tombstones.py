@@ -1,8 +1,7 @@
 """Tombstones of recently ended allocations, requests and reservations.
 
 They let a late renewal report why its allocation ended. There is no index by ID: each batch can add
-thousands, and a vectorized scan takes microseconds. The newest are scanned first, since the reply to a
-release needs one of them. Each ID appears at most once.
+thousands, lookups are rare, and a vectorized scan takes microseconds. Each ID appears at most once.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.model.records import EndedRecord
 
 TOMBSTONES_MAX: Final = 16_384
-_NEWEST: Final = 512
 _LAYOUT: Final = Layout(EndedRecord)
 _ID, _REASON, _AT_MS, _REPLACEMENT = range(4)
 """The rows of the ring, in the order of the fields of `EndedRecord`. Each tombstone is one column.
@@ -30,11 +28,14 @@ A reason is stored as its ID in `_reasons`. A replacement is the allocation that
 class Tombstones:
     """A columnar ring buffer of `EndedRecord` values that overwrites the oldest when full."""
 
-    __slots__ = ("_count", "_reasons", "_ring", "intern_reason")
+    __slots__ = ("_count", "_reasons", "_replaced_until", "_ring", "intern_reason")
 
     def __init__(self) -> None:
         self._ring = np.empty((len(_LAYOUT.fields), TOMBSTONES_MAX), np.int64)
         self._count = 0  # All tombstones ever added. The next goes at `_count % TOMBSTONES_MAX`.
+        self._replaced_until = (
+            0  # The count at which the last tombstone with a replacement is overwritten.
+        )
         self._reasons = StringTableBuilder()
         self.intern_reason = self._reasons.intern
         """Converts an end reason to the ID that `add_batch` takes."""
@@ -55,6 +56,8 @@ class Tombstones:
             replacement,
         )
         self._count += 1
+        if replacement:
+            self._replaced_until = self._count + TOMBSTONES_MAX
 
     def add_batch(self, ids: Column, reasons: Column, at_ms: int) -> None:
         """Add IDs that ended at the same time without replacements, with one reason ID each."""
@@ -72,16 +75,17 @@ class Tombstones:
 
     def get(self, ended_id: int) -> EndedRecord | None:
         """Return an ID's tombstone, or None if it has none."""
-        end = self._count % TOMBSTONES_MAX
-        # Unwritten columns hold garbage. Once the ring is full, the second slice covers all of it.
-        for first, stop in ((max(end - _NEWEST, 0), end), (0, self._count)):
-            (positions,) = (self._ring[_ID, first:stop] == ended_id).nonzero()
-            if len(positions):
-                break
-        else:
+        # Unwritten columns hold garbage. Once the ring is full, the slice covers all of it.
+        (positions,) = (self._ring[_ID, : self._count] == ended_id).nonzero()
+        if not len(positions):
             return None
-        _, reason, at_ms, replacement = self._ring[:, first + positions.item(0)].tolist()
+        _, reason, at_ms, replacement = self._ring[:, positions.item(0)].tolist()
         return EndedRecord(ended_id, self._reasons.table[reason], at_ms, replacement)
+
+    def replacement_of(self, ended_id: int) -> int:
+        """Return the allocation that took over from an ID, or 0. Every release asks, and few have one."""
+        record = self.get(ended_id) if self._count < self._replaced_until else None
+        return record.replacement if record else 0
 
     def reasons_at(self, at_ms: int) -> list[str]:
         """Return the reasons of the tombstones with this end time, oldest first."""

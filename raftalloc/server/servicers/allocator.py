@@ -143,11 +143,11 @@ class AllocatorServicer:
         command = requests.parse_release(request)
         idempotency = request.idempotency
         if self._notices is not None:
-            self._notices.unfollow(call.principal, idempotency.session, request.allocation_id)
+            self._notices.unfollow(call.principal, idempotency.session, command.allocation_id)
         envelope = self._writer.build_envelope(command, idempotency, call)
         outcome = yield from self._writer.commit_or_raise(envelope, call)
-        ended = views.tombstone(self._engine.state, request.allocation_id)
-        replacement = ended.replacement if ended is not None else 0
+        tombstones = self._engine.state.allocations.tombstones
+        replacement = tombstones.replacement_of(command.allocation_id)
         return allocator_pb2.ReleaseResponse(index=outcome.index, replacement_id=replacement)
 
     async def AllocateBatch(

@@ -17,6 +17,7 @@ from raftalloc.service.watch.changes import ChangeNotifier
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
     from raftalloc.server.rpc import Call
@@ -81,15 +82,15 @@ class NoticesServicer:
         seconds = _parse_wait(request.wait_ms)
         if not seconds or not self._is_pending(request_id, call):
             yield self._read_barrier  # A deposed leader may not know the request.
+        pending = self._engine.state.queue.requests.get(request_id)
+        is_single = pending is not None and pending.queued.count == 1
         with self._changes.listen([request_id], seconds, call.waker) as listener:
             while self._is_pending(request_id, call):
                 if listener.has_expired or not seconds:
                     return notices_pb2.WaitForGrantResponse(pending=True, index=self._engine.index)
                 yield None
         state = self._engine.state
-        rows = views.live_rows(
-            state, request_id=request_id, limit=validation.PAGE_MAX + 1, view=call.view(state)
-        ).tolist()
+        rows = _find_members(state, request_id, call.view(state), is_single=is_single)
         response = notices_pb2.WaitForGrantResponse(
             allocations=[_describe(state, row) for row in rows[: validation.PAGE_MAX]],
             truncated=len(rows) > validation.PAGE_MAX,
@@ -158,6 +159,19 @@ class NoticesServicer:
             else:
                 response.changed.add(id=allocation_id)
         return response
+
+
+def _find_members(
+    state: State, request_id: int, view: TenantView | None, *, is_single: bool
+) -> list[int]:
+    """Return the rows of a request's live allocations, up to one more than a page."""
+    table = state.allocations
+    # A request for one allocation gives it its own ID, which spares a scan of the table.
+    row = table.row(request_id) if is_single else -1
+    if row >= 0 and not table.get(row, "replacement"):
+        return [row] if view is None or view.sees_id(request_id) else []
+    limit = validation.PAGE_MAX + 1
+    return list(views.live_rows(state, request_id=request_id, limit=limit, view=view).tolist())
 
 
 def _describe(state: State, row: int) -> types_pb2.Allocation:

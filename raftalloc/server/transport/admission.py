@@ -86,7 +86,7 @@ class Admission:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
             if not self.enter(turn, rank, has_task=True):
-                await self._wait(turn, rank, timeout_seconds * WAIT_SHARE)
+                await self._wait(turn, rank, self.wait_limit(timeout_seconds))
             return await start()
         finally:
             self.leave(turn, rank)
@@ -97,6 +97,10 @@ class Admission:
                 await turn
         except TimeoutError:
             raise self.shed(rank, seconds) from None
+
+    def wait_limit(self, timeout_seconds: float) -> float:
+        """Return how long new work may wait before it is shed."""
+        return timeout_seconds * WAIT_SHARE
 
     def shed(self, rank: int, seconds: float) -> Overloaded:
         """Count a call that waited `seconds` in vain, and return its error."""

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL
 from raftalloc.core import work
 from raftalloc.memory import drop_tracebacks
-from raftalloc.server.transport.admission import WAIT_SHARE
 from raftalloc.service.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
@@ -98,7 +97,7 @@ class Intake:
             ticket.set_timeout(seconds)
             yield None
             return
-        wait_seconds = seconds * WAIT_SHARE
+        wait_seconds = self._admission.wait_limit(seconds)
         ticket.set_timeout(wait_seconds)
         try:
             yield None

@@ -103,7 +103,9 @@ class CallStream:
         self._has_ended = False
         self._error: Exception | None = None
         self._has_room = asyncio.Event()
-        self._has_output = asyncio.Event()
+        self._has_output = False
+        self._writer_wakeup: asyncio.Future[None] | None = None
+        """Cheaper than an event, which matters once per result."""
         self._flush_timer: asyncio.TimerHandle | None = None
 
     async def serve(self, messages: AsyncIterator[bytes], message_bytes_max: int) -> None:
@@ -126,9 +128,12 @@ class CallStream:
             await asyncio.gather(reader, *self._tasks, return_exceptions=True)
 
     async def _write_until_done(self) -> None:
+        loop = asyncio.get_running_loop()
         while self._open or self._unsent or not self._has_ended:
-            await self._has_output.wait()
-            self._has_output.clear()
+            if not self._has_output:
+                self._writer_wakeup = loop.create_future()
+                await self._writer_wakeup
+            self._has_output = False
             if self._has_new_members:
                 await self._dispatcher.turnstile.wait()
                 self._has_new_members = False
@@ -137,12 +142,17 @@ class CallStream:
         if self._error is not None:
             raise self._error
 
+    def _wake_writer(self) -> None:
+        self._has_output = True
+        if self._writer_wakeup is not None and not self._writer_wakeup.done():
+            self._writer_wakeup.set_result(None)
+
     def announce(self, members: tuple[str, ...]) -> None:
         """Send the members' addresses if they are new to this client, but not before `serve`."""
         if members != self.members:
             self.members = members
             self._has_new_members = not self._has_ended
-            self._has_output.set()
+            self._wake_writer()
 
     def close(self) -> None:
         """Refuse new calls, and end the stream after the open ones."""
@@ -157,7 +167,7 @@ class CallStream:
             self._error = error
             self._cancel_all()
         self._has_ended = True
-        self._has_output.set()
+        self._wake_writer()
 
     async def _read(self, messages: AsyncIterator[bytes]) -> None:
         try:
@@ -185,14 +195,16 @@ class CallStream:
         )
 
     def _receive(self, message: MultiplexRequest) -> None:
-        validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
-        validation.max_items("cancel", message.cancel, CALLS_PER_MESSAGE_MAX)
+        calls, cancelled = message.calls, message.cancel
+        validation.max_items("calls", calls, CALLS_PER_MESSAGE_MAX)
+        validation.max_items("cancel", cancelled, CALLS_PER_MESSAGE_MAX)
         reject_unknown_fields(message)
-        for sent in message.calls:
+        # Slices, because iterating over a protobuf list ends with a costly IndexError.
+        for sent in calls[:]:
             if sent.id in self._open:
                 raise InvalidRequest("id", f"call {sent.id} is still open", "use a new ID")
             self._start(sent)
-        for call_id in message.cancel:
+        for call_id in cancelled[:]:
             if call_id in self._open:
                 self._cancel(self._open[call_id])
 
@@ -266,7 +278,7 @@ class CallStream:
         self._long_polls -= opened.rpc.long_poll
         self._has_room.set()
         if self._has_ended and not self._open:
-            self._has_output.set()
+            self._wake_writer()
 
     def _parse_envelope(self, sent: UnaryCall, call: Call) -> Rpc:
         """Return the method, and copy the timeout, metadata and delay to `call`."""
@@ -327,13 +339,13 @@ class CallStream:
         self._unsent.append(data)
         self._unsent_bytes += len(data) + _RESULT_OVERHEAD_BYTES
         if not delay:
-            self._has_output.set()
+            self._wake_writer()
         elif self._flush_timer is None:
             self._flush_timer = asyncio.get_running_loop().call_later(delay, self._on_flush_timer)
 
     def _on_flush_timer(self) -> None:
         self._flush_timer = None
-        self._has_output.set()
+        self._wake_writer()
 
     async def _flush(self) -> None:
         self._is_writing = True

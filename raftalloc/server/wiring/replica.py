@@ -392,7 +392,9 @@ def _build_dispatcher(
         closed_reason=closed_reason,
         historical=historical,
         authorizer=authorizer,
-        retries=RetryDetector(components.engine, authorizer, components.leadership),
+        retries=RetryDetector(
+            components.engine, authorizer, components.leadership, components.proposer
+        ),
     )
     return dispatcher, probe
 

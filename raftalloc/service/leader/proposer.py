@@ -104,7 +104,7 @@ RETRY_AFTER_MS_MIN: Final = 250
 RETRY_AFTER_MS_MAX: Final = 1_000
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProposalResult:
     """The outcomes of one `submit` call, in command order, with their entry's index and time.
 
@@ -180,6 +180,8 @@ class Proposer:
         self._is_busy_with_bulk = False
         """Whether a large entry is in flight or being gathered."""
         self._wake_express = asyncio.Event()
+        self._in_flight: dict[asyncio.Event, list[Proposal]] = {}
+        """The calls of each entry in flight, by the event that marks its end."""
 
     @property
     def pending_commands(self) -> int:
@@ -314,6 +316,12 @@ class Proposer:
             self._wake_express.set()
         proposal.is_urgent = True
         self.bulk_turns.begin_urgent_call()
+
+    async def wait_for_abandoned(self) -> None:
+        """Wait for the entries in flight that hold a command whose call has timed out or been cancelled."""
+        for ended, proposals in list(self._in_flight.items()):
+            if not ended.is_set() and any(proposal.waker.done() for proposal in proposals):
+                await ended.wait()
 
     def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
         """Raise Overloaded if a batch would be shed, so that it need not be parsed.
@@ -559,6 +567,8 @@ class Proposer:
         self, proposals: list[Proposal], data: bytes, first_row: int = 0
     ) -> AppliedEntry | None:
         """Propose an entry and answer its calls. Return None if it failed."""
+        ended = asyncio.Event()
+        self._in_flight[ended] = proposals
         try:
             applied = await self._propose(data)
         except asyncio.CancelledError:
@@ -571,6 +581,9 @@ class Proposer:
             if isinstance(error, ReplicaFailed):
                 raise
             return None
+        finally:
+            del self._in_flight[ended]
+            ended.set()
         _resolve_proposals(proposals, applied, first_row)
         return applied
 
@@ -629,6 +642,8 @@ def _sort_by_sequence(proposals: list[Proposal]) -> list[Proposal]:
             positions_by_session.setdefault(session, []).append(position)
     ordered = list(proposals)
     for positions in positions_by_session.values():
+        if len(positions) == 1:
+            continue
         calls = sorted((proposals[position] for position in positions), key=_sequence)
         for position, proposal in zip(positions, calls, strict=True):
             ordered[position] = proposal

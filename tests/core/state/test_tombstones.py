@@ -32,3 +32,5 @@ def test_latest_records_are_kept_for_single_and_batch_adds(runs):
                 )
             assert ring.columns().records() == ended[-KEPT:]
             assert list(filter(None, map(ring.get, range(len(ended) + 2)))) == ended[-KEPT:]
+            replacements = [ring.replacement_of(each.allocation_id) for each in ended[-KEPT:]]
+            assert replacements == [each.replacement for each in ended[-KEPT:]]

@@ -272,12 +272,11 @@ async def read_events(me, admin):
 
 
 ACTION_FIELDS = (
-    [False, True],
     ["try", "wait", "wait", "batch", "protected", "reserve", "release"],
     [2_000, 4_000, 8_000],
     range(types_pb2.PRIORITY_LOW, types_pb2.PRIORITY_CRITICAL + 1),
 )
-"""The choices for whether the observing tenant acts, the action, its CPU and its priority."""
+"""The choices for the action, its CPU and its priority."""
 PREEMPTED = [(True, "try", 4_000, 1), (False, "try", 4_000, 1), (False, "wait", 8_000, 4)]
 BLOCKED = [(False, "protected", 8_000, 1), (False, "wait", 8_000, 3), (True, "wait", 4_000, 2)]
 HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000, 1)]
@@ -288,12 +287,17 @@ HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000
 def test_no_reply_reveals_the_other_tenant(seed):
     rng = SeededRandom(seed)
     opening, min_run_ms = (PREEMPTED, BLOCKED, HELD)[seed % 3], (0, HOUR_MS)[seed % 2]
-    actions = [tuple(map(rng.choice, ACTION_FIELDS)) for _ in range(10)]
+    pairs = [[tuple(map(rng.choice, ACTION_FIELDS)) for _ in range(2)] for _ in range(5)]
 
     async def scenario(harness):
         me, them = await set_up(harness, min_run_ms)
-        for is_mine, *action in (*opening, *actions):
+        for is_mine, *action in opening:
             await (me if is_mine else them).act(*action)
+        # Calls that start together share a batch of the intake loop, and so an entry.
+        await asyncio.gather(me.act("try", 2_000, 2), them.act("try", 2_000, 2))
+        assert me.replies[-1][2]["index"] == them.replies[-1][2]["index"]
+        for mine, theirs in pairs:
+            await asyncio.gather(me.act(*mine), them.act(*theirs))
         past = (await harness.admin.usage.utilization()).index
         await harness.add_quota("later")
         await read_everything(me, them, past)

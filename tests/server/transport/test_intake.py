@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -16,7 +17,9 @@ from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected, Un
 from raftalloc.server.rpc import Call
 from raftalloc.server.servicers.throttle import TOKEN_REQUESTS_MAX
 from raftalloc.server.transport import admission, intake
+from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.gate import Gate
+from raftalloc.system import SystemClock
 from tests.server.auth.support import HOUR_MS, request, run
 from tests.server.support.calls import PACKAGE, allocate_request, register
 from tools.support.waiting import until
@@ -214,6 +217,39 @@ def test_waiters_of_one_entry_are_answered_in_one_step(monkeypatch):
         assert len(set(answered_in)) == 1
 
     run(scenario)
+
+
+def test_critical_call_waits_for_only_a_small_batch_of_other_calls():
+    async def scenario(harness):
+        await harness.add_node("box")
+        others = [allocate(harness, cpu=1) for _ in range(3 * intake.HURRIED_BATCH_MAX)]
+        critical = await allocate(harness, priority=CRITICAL)
+        indexes = [(await call).index for call in others]
+        assert critical.index == min(indexes) < max(indexes)
+
+    run(scenario)
+
+
+def test_admitted_call_keeps_its_whole_deadline(monkeypatch):
+    monkeypatch.setattr(admission, "WAIT_SHARE", 1e-6)
+    monkeypatch.setattr(admission, "ACTIVE_MAX", 0)
+    monkeypatch.setattr(admission, "EXTRA_CALL_SECONDS", FOREVER)
+
+    def outlast_the_wait():
+        yield partial(asyncio.sleep, 0.01)
+        return "done"
+
+    async def scenario():
+        limit = admission.Admission(SystemClock(), CommandCost(), on_shed=print)
+        loop = intake.Intake(gate=Gate(), clock=SystemClock(), admission=limit)
+        call, outcome = Call(timeout_seconds=FOREVER), asyncio.Future()
+        steps = loop.in_turn(outlast_the_wait(), call, LOW)
+        ticket = loop.start(steps, call, lambda *each: outcome.set_result(each), is_poll=False)
+        limit._admit_next()
+        ticket.advance()
+        assert await outcome == ("done", None)
+
+    asyncio.run(scenario())
 
 
 def test_calls_beyond_a_batch_are_left_to_the_next(monkeypatch):
