@@ -13,7 +13,6 @@ from raftalloc.core.model.adjustments import LIMIT, AdjustmentEnded, QuotaAdjust
 from raftalloc.core.model.blockers import QUOTA, Blocker
 from raftalloc.core.model.events import BudgetRenewed, QuotaDeleted, QuotaSet
 from raftalloc.core.quota.durations import combine
-from raftalloc.core.state.quotas.tree import ROOT
 
 LimitEvent = QuotaSet | QuotaDeleted | QuotaAdjusted | AdjustmentEnded | BudgetRenewed
 
@@ -40,7 +39,7 @@ class QuotaLimits:
 
     def default_duration_ms(self, path: Sequence[str]) -> int:
         """Return the duration of a request that names none, for a path that ends in its quota."""
-        configured = (name for name in reversed((ROOT, *path)) if name in self.quotas)
+        configured = (name for name in reversed(path) if name in self.quotas)
         return combine((name, self.quotas[name].allowance) for name in configured).default_ms
 
     def charge(self, changes: Columns, names: Names) -> None:
