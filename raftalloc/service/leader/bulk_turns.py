@@ -13,12 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raftalloc.ports import Clock
 
 PAUSE_SHARE: Final = 0.5
@@ -67,15 +64,6 @@ class BulkTurns:
         if not self._urgent_calls:
             for resume in self._paused:
                 resume.set()
-
-    @contextmanager
-    def urgent_call(self) -> Iterator[None]:
-        """Pause bulk work within the block."""
-        self.begin_urgent_call()
-        try:
-            yield
-        finally:
-            self.end_urgent_call()
 
     async def wait_for_turn(self, commands: int) -> None:
         """Wait before a step of bulk work, so that no two share an event loop iteration."""

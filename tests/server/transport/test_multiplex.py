@@ -33,6 +33,7 @@ from raftalloc.service.leader.backlog import QUEUE_SHARES
 from tests.server.auth.support import HOUR_MS, open_harness
 from tests.server.support.calls import allocate_request, call_rpc, call_with_trailers, register
 from tests.server.support.cluster import running_cluster
+from tests.service.leader.urgent import urgent_call
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
@@ -518,7 +519,7 @@ def test_large_calls_wait_for_an_urgent_call_within_their_deadlines(serve):
 
         async with bare_stream(served.address) as stream:
             await stream.read()
-            with served.replica.dispatcher.bulk_turns.urgent_call():
+            with urgent_call(served.replica.dispatcher.bulk_turns):
                 await stream.write(message(large_call(1), large_call(2), allocate(3)))
                 assert await read_result() == (3, grpc.StatusCode.OK.value[0])
                 await stream.write(message(large_call(4, timeout_ms=10), cancel=[1]))
@@ -547,7 +548,7 @@ def test_reading_pauses_while_too_many_large_calls_wait(serve, monkeypatch):
                 await asyncio.sleep(0)
 
         stream = server_side.CallStream(served.replica.dispatcher, Call(), write)
-        with served.replica.dispatcher.bulk_turns.urgent_call():
+        with urgent_call(served.replica.dispatcher.bulk_turns):
             task = asyncio.create_task(stream.serve(messages(), MESSAGE_BYTES))
             for _ in range(100):
                 await asyncio.sleep(0)

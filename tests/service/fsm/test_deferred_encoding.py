@@ -10,6 +10,7 @@ from raftalloc.core.model.commands import Release
 from raftalloc.errors import ReplicaFailed
 from raftalloc.service.fsm import engine
 from raftalloc.service.reads.history import HistoryQueries
+from tests.service.leader.urgent import urgent_call
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 
 
@@ -99,7 +100,7 @@ def test_encoding_a_large_entry_waits_briefly_for_an_urgent_call(run, monkeypatc
         replica = await Replica().open()
         for index in (3, 4):  # Each entry has the full allowance.
             with ExitStack() as urgent:
-                urgent.enter_context(replica.proposer.bulk_turns.urgent_call())
+                urgent.enter_context(urgent_call(replica.proposer.bulk_turns))
                 replica.engine.apply(index, entry_of(node(f"n{index}")))
                 await replica.clock.advance(step * engine.ENCODE_POSTPONEMENTS_MAX / 2, step=step)
                 assert replica.engine.stored_index < index

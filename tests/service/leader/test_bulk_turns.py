@@ -12,6 +12,7 @@ from raftalloc.service.leader.bulk_turns import (
     PAUSE_SHARE,
     BulkTurns,
 )
+from tests.service.leader.urgent import urgent_call
 from tests.service.support.fakes import FakeClock, run_ready_tasks
 
 
@@ -39,8 +40,8 @@ def test_bulk_steps_run_in_order_and_in_separate_iterations(run):
 def test_bulk_work_resumes_when_the_last_urgent_call_ends(run):
     async def scenario():
         turns = BulkTurns(FakeClock())
-        with turns.urgent_call():
-            with turns.urgent_call():
+        with urgent_call(turns):
+            with urgent_call(turns):
                 bulk = asyncio.create_task(turns.wait_for_turn(1))
                 await run_ready_tasks()
             await run_ready_tasks()
@@ -63,7 +64,7 @@ def test_constant_urgent_calls_leave_bulk_work_its_share_of_the_time(run, worker
                 steps.append(clock.now)
                 await clock.sleep(step)
 
-        with turns.urgent_call():
+        with urgent_call(turns):
             tasks = [asyncio.create_task(work()) for _ in range(workers)]
             await run_ready_tasks()
             await clock.advance(2.0, step=0.002)
@@ -84,7 +85,7 @@ def test_turns_are_further_apart_after_an_urgent_call(run, quiet_seconds, iterat
     async def scenario():
         clock, iterations = FakeClock(), 0
         turns = BulkTurns(clock)
-        with turns.urgent_call():
+        with urgent_call(turns):
             pass
         clock.now += quiet_seconds
         bulk = asyncio.create_task(turns.wait_for_turn(1))
@@ -101,12 +102,12 @@ def test_turns_are_further_apart_after_an_urgent_call(run, quiet_seconds, iterat
 def test_a_call_that_is_still_arriving_precedes_the_next_turn(run):
     async def scenario():
         turns = BulkTurns(FakeClock())
-        with turns.urgent_call():
+        with urgent_call(turns):
             pass
         bulk = asyncio.create_task(turns.wait_for_turn(1))
         for _ in range(ARRIVAL_ITERATIONS - 1):
             await asyncio.sleep(0)
-        with turns.urgent_call():
+        with urgent_call(turns):
             await run_ready_tasks()
             assert not bulk.done()
         await bulk

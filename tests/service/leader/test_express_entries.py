@@ -14,6 +14,7 @@ from raftalloc.service.leader.proposer import (
     EXPRESS_ENTRIES_MAX,
 )
 from tests.service.leader.stalled_proposer import enqueue, finish, stalled
+from tests.service.leader.urgent import urgent_call
 from tests.service.support.fakes import cpu_request, run_ready_tasks
 
 LARGE = URGENT_COMMANDS_MAX + 1
@@ -175,7 +176,7 @@ def test_the_next_large_entry_waits_for_an_express_entry(run):
     async def scenario():
         replica, first = await with_entry_in_flight()
         bulk = await submit_many(replica, Tick(), LARGE)
-        with replica.proposer.bulk_turns.urgent_call():
+        with urgent_call(replica.proposer.bulk_turns):
             replica.consensus.gate.set()
             await first
             urgent = await replica.proposer.submit([CommandEnvelope(URGENT)])
