@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import Proposer
+    from raftalloc.service.steps import Steps
 
 CATCHING_UP_MAX: Final = 1_024
 """Small refused calls that a follower holds while it catches up."""
@@ -100,9 +102,22 @@ class RetryDetector:
                     await self._leadership.catch_up()
             finally:
                 self._catching_up -= 1
-        return await self._engine.gate.run(self._look_up, rpc, request, replace(call))
+        return await self._engine.gate.run(self._look_up_in_task, rpc, request, replace(call))
 
-    async def _look_up(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
+    def detect(self, rpc: Rpc, request: Any, call: Call) -> Steps[bool]:
+        """Like `is_retry`, but in the intake loop, where most calls are shed."""
+        if not _can_be_retry(rpc):
+            return False
+        is_draw = isinstance(request, throttle_pb2.DrawRequest)
+        session = 0 if is_draw else request.idempotency.session
+        if self._proposer.has_abandoned(session) or not self._leadership.is_active_leader:
+            return bool((yield partial(self.is_retry, rpc, request.SerializeToString(), call)))
+        return self._look_up(rpc, request, call)
+
+    async def _look_up_in_task(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
+        return self._look_up(rpc, request, call)
+
+    def _look_up(self, rpc: Rpc, request: bytes | Message, call: Call) -> bool:
         try:
             self._authorizer.authorize(rpc, call)  # A token determines the principal.
             message = parse_request(rpc, request) if isinstance(request, bytes) else request

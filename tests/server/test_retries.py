@@ -64,11 +64,23 @@ def refusing(monkeypatch):
 
 
 async def call(transport, name, request):
-    """Dispatch the serialized request, as the gRPC server does."""
+    """Dispatch the serialized request, as a multiplexed stream does."""
     dispatcher = transport._dispatcher
     rpc = dispatcher.rpcs[f"/{PACKAGE}.{name}"]
-    data = await dispatcher.unary(rpc, request.SerializeToString(), Call())
-    return response_class(name).FromString(data)
+    data, outcome = request.SerializeToString(), asyncio.Future()
+
+    def on_done(response, error):
+        if not outcome.done():
+            outcome.set_exception(error) if error else outcome.set_result(response)
+
+    ticket = dispatcher.try_start(rpc, data, Call(), on_done)
+    try:
+        return response_class(name).FromString(
+            await (outcome if ticket else dispatcher.unary(rpc, data, Call()))
+        )
+    finally:
+        if ticket:
+            ticket.cancel()
 
 
 async def set_up(transport):
@@ -312,7 +324,7 @@ def test_refused_retry_waits_for_its_abandoned_first_attempt(tmp_path, run, refu
             first = asyncio.create_task(call(transport, "Allocator/Allocate", request))
             await is_in_flight.wait()
             first.cancel()
-            await asyncio.wait([first])
+            await until(lambda: transport._dispatcher._retries._proposer.has_abandoned(0))
             with refusing("calls"):
                 retry = asyncio.create_task(call(transport, "Allocator/Allocate", request))
                 await until(lambda: transport._dispatcher._retries._held_calls or retry.done())

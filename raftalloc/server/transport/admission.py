@@ -42,6 +42,11 @@ IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
 """The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
 RETRY_AFTER_SECONDS: Final = 1.0
+RETRY_AFTER_SECONDS_MAX: Final = 10.0
+RETRY_AFTER_SHARE: Final = 1 / 3
+"""The retry delay as a part of the time for which calls have had to wait. Shedding a call costs nearly as
+much as serving it, so a lasting overload must slow its retries. A short one must not leave the leader idle.
+"""
 
 
 class Admission:
@@ -60,12 +65,15 @@ class Admission:
         }
         """The waiting calls, and whether each has a task."""
         self._has_timer = False
+        self._saturated_since = 0.0
 
     def enter(self, waker: Waker, rank: int, *, has_task: bool = False) -> bool:
         """Admit a call, or return False and resume it in its turn. Always call `leave`."""
-        if not any(self._lanes.values()) and self._load < BURST_WINDOWS * self._window():
-            self._activate(waker, has_task)
-            return True
+        if not any(self._lanes.values()):
+            if self._load < BURST_WINDOWS * self._window():
+                self._activate(waker, has_task)
+                return True
+            self._saturated_since = self._clock.monotonic()
         self._lanes[rank][waker] = has_task
         if not self._has_timer:
             self._start_timer()
@@ -105,10 +113,12 @@ class Admission:
     def shed(self, rank: int, seconds: float) -> Overloaded:
         """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
+        delay = (self._clock.monotonic() - self._saturated_since) * RETRY_AFTER_SHARE
+        delay = min(max(delay, RETRY_AFTER_SECONDS), RETRY_AFTER_SECONDS_MAX)
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
-            f"{seconds:.2g} s; try again in {RETRY_AFTER_SECONDS:.0f} s",
-            retry_after=RETRY_AFTER_SECONDS,
+            f"{seconds:.2g} s; try again in {delay:.0f} s",
+            retry_after=delay,
         )
 
     def _window(self) -> float:

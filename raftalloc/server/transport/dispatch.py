@@ -144,8 +144,7 @@ class Dispatcher:
     def try_start(self, rpc: Rpc, data: bytes, call: Call, on_done: OnDone) -> Ticket | None:
         """Start a small frequent call on the leader, without a task. Return None for any other.
 
-        `on_done` gets the serialized response or the error. After Overloaded, set `call.refusal` and
-        continue with `unary`, because the call may be a retry.
+        `on_done` gets the serialized response or the error.
         """
         if not (rpc.is_frequent and self._leadership.is_active_leader):
             return None
@@ -155,6 +154,22 @@ class Dispatcher:
         return self._intake.start(steps, call, on_done, is_poll=rpc.long_poll)
 
     def _receive(self, rpc: Rpc, data: bytes, call: Call) -> Steps[bytes]:
+        """Run a frequent call. If a limit refuses a retry, run it again, as `_intercept` does."""
+        try:
+            return (yield from self._attempt(rpc, data, call))
+        except Overloaded as error:
+            call.refusal = drop_tracebacks(error)
+        if not self._retries.try_hold(len(data)):
+            raise call.refusal
+        try:
+            yield from self._intake.enter_loop(call)
+            if not (yield from self._retries.detect(rpc, parse_request(rpc, data), call)):
+                raise call.refusal
+            return (yield from self._attempt(rpc, data, call))
+        finally:
+            self._retries.release(len(data))
+
+    def _attempt(self, rpc: Rpc, data: bytes, call: Call) -> Steps[bytes]:
         with self._interceptor.track(rpc, call, partial(_rank_call, rpc, data), len(data)):
             request = parse_request(rpc, data)
             rank = _rank_for_admission(rpc, request, len(data), call)

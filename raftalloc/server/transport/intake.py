@@ -3,7 +3,7 @@
 The intake loop takes every call that is ready, whether it has just arrived, its entry has been applied or
 its subject has changed, and advances them all in one step of the gate. The proposer cannot run in between,
 so the commands of one batch share a log entry. Nothing waits for company: batches grow only with load.
-CRITICAL calls go first, and keep the batches small while they are open.
+Calls that skip admission go first, and CRITICAL ones keep the batches small while they are open.
 
 A call is a generator (see `service.steps`), and has no task or timer of its own. This module schedules
 calls, and knows nothing of messages, the state or Raft.
@@ -53,13 +53,14 @@ class Intake:
         self._clock = clock
         self._admission = admission
         self._open_critical = 0
-        self._ready_critical: deque[Ticket] = deque()
+        self._ready_urgent: deque[Ticket] = deque()
         self._ready_writes: deque[Ticket] = deque()
         self._ready_polls: deque[Ticket] = deque()
         self._is_scheduled = False
+        self._is_in_batch = False
 
     def start(self, steps: Steps[Any], call: Call, on_done: OnDone, *, is_poll: bool) -> Ticket:
-        """Run a call up to `in_turn`, which must precede any use of the state.
+        """Run a call up to `in_turn` or `enter_loop`, which must precede any use of the state.
 
         `on_done` gets the result and None, or None and the exception. It may be called at once.
         """
@@ -75,9 +76,9 @@ class Intake:
         seconds = call.timeout_seconds
         assert seconds is not None, "the interceptor sets a timeout"
         is_critical = rank == CRITICAL
-        if is_critical:
-            ticket.queue = self._ready_critical
         lane = None if is_critical else rank
+        if lane is None and ticket.queue is self._ready_writes:
+            ticket.queue = self._ready_urgent
         self._open_critical += is_critical
         try:
             if lane is None or self._admission.enter(ticket, lane):
@@ -91,6 +92,12 @@ class Intake:
             self._open_critical -= is_critical
             if lane is not None:
                 self._admission.leave(ticket, lane)
+
+    def enter_loop(self, call: Call) -> Steps[None]:
+        """Continue a call in a batch, without admission or a new deadline."""
+        if not self._is_in_batch or self.gate.is_paused:
+            call.waker.set_result(None)
+            yield None
 
     def _wait_for_admission(self, ticket: Ticket, rank: int, seconds: float) -> Steps[None]:
         if rank == ESSENTIAL:  # It is never shed.
@@ -148,14 +155,15 @@ class Intake:
         self.gate.call(self._run_batch)
 
     def _run_batch(self) -> None:
+        self._is_in_batch = True
         try:
-            self._advance(self._ready_critical, BATCH_WRITES_MAX, BATCH_WRITES_MAX)
+            self._advance(self._ready_urgent, BATCH_WRITES_MAX, BATCH_WRITES_MAX)
             # A finished write admits a waiting one, which joins this batch.
             self._advance(self._ready_writes, BATCH_WRITES_MAX, HURRIED_BATCH_MAX)
             self._advance(self._ready_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
         finally:
-            self._is_scheduled = False
-            if self._ready_critical or self._ready_writes or self._ready_polls:
+            self._is_scheduled = self._is_in_batch = False
+            if self._ready_urgent or self._ready_writes or self._ready_polls:
                 self.schedule()
 
     def _advance(self, ready: deque[Ticket], count_max: int, hurried_max: int) -> None:
@@ -229,13 +237,15 @@ class Ticket:
             self.set_exception(asyncio.CancelledError())
 
     def set_timeout(self, seconds: float) -> None:
-        """Raise TimeoutError in the call after `seconds`."""
+        """Raise TimeoutError in the call after `seconds`, and not at any time set before."""
+        if self._timeout_slot:
+            self._intake.timeouts.discard(self._timeout_slot, self._expire)
+        self.extra_seconds = 0.0
         self._timeout_slot = self._intake.timeouts.add(seconds, self._expire)
 
     def _expire(self) -> None:
         if self.extra_seconds:
             self.set_timeout(self.extra_seconds)
-            self.extra_seconds = 0.0
         else:
             self.set_exception(TimeoutError())
 

@@ -185,12 +185,12 @@ class CallInterceptor:
             self._metrics.record_invalid_request()
         elif isinstance(error, Forbidden | Unauthenticated):
             self.on_denial(rpc, call, error)
-        if isinstance(error, _EXPECTED_ERRORS):
+        if not isinstance(error, _EXPECTED_ERRORS):
+            log.exception("call failed", method=rpc.name, audit=rpc.audit)
+        elif is_debug():
             log.debug(
                 "call rejected", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)
             )
-        else:
-            log.exception("call failed", method=rpc.name, audit=rpc.audit)
         return code.name
 
     def _finish(self, rpc: Rpc, code: str, started: float) -> None:

@@ -17,7 +17,7 @@ from grpc import StatusCode
 
 from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, DELAY_MS_MAX, PACKED_BYTES_MAX
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.memory import drop_tracebacks
 from raftalloc.server import validation
 from raftalloc.server.rpc import (
@@ -167,7 +167,8 @@ class CallStream:
             self._error = error
             self._cancel_all()
         self._has_ended = True
-        self._wake_writer()
+        if not self._open:
+            self._wake_writer()
 
     async def _read(self, messages: AsyncIterator[bytes]) -> None:
         try:
@@ -220,25 +221,16 @@ class CallStream:
             return
         opened = self._open[sent.id] = _OpenCall(sent.id, rpc, sent.request, call)
         self._long_polls += rpc.long_poll
-        on_done = partial(self._on_intake_done, opened)
-        if ticket := self._dispatcher.try_start(rpc, opened.request, call, on_done):
-            opened.work = opened.work or ticket  # A call that was shed at once has a task by now.
-        else:
-            self._spawn(opened)
+        ticket = self._dispatcher.try_start(
+            rpc, opened.request, call, partial(self._finish, opened)
+        )
+        opened.work = ticket or self._spawn(opened)
 
-    def _on_intake_done(
-        self, opened: _OpenCall, response: bytes, error: BaseException | None
-    ) -> None:
-        if isinstance(error, Overloaded) and self._open.get(opened.id) is opened:
-            opened.call.refusal = drop_tracebacks(error)
-            self._spawn(opened)
-        else:
-            self._finish(opened, response, error)
-
-    def _spawn(self, opened: _OpenCall) -> None:
-        task = opened.work = asyncio.create_task(self._run(opened))
+    def _spawn(self, opened: _OpenCall) -> asyncio.Task[None]:
+        task = asyncio.create_task(self._run(opened))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.remove)
+        return task
 
     async def _run(self, opened: _OpenCall) -> None:
         size = len(opened.request)

@@ -44,6 +44,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.throttle import AcquirePermit
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Sequence
 
     from raftalloc.core.model.commands import Command, CommandEnvelope
@@ -115,6 +116,7 @@ class Proposal:
         stream: Identifies calls that must stay in order, if any.
         bulk_releases: The number of commands, if they are a large batch of releases.
         is_urgent: Whether bulk work pauses for the call.
+        entry_ended: Exists once the commands are in an entry, and is set when that is applied or fails.
     """
 
     commands: Sequence[CommandEnvelope]
@@ -125,6 +127,7 @@ class Proposal:
     arrival: int = 0
     bulk_releases: int = 0
     is_urgent: bool = False
+    entry_ended: asyncio.Event | None = None
 
 
 class Backlog:

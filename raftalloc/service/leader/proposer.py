@@ -180,8 +180,8 @@ class Proposer:
         self._is_busy_with_bulk = False
         """Whether a large entry is in flight or being gathered."""
         self._wake_express = asyncio.Event()
-        self._in_flight: dict[asyncio.Event, list[Proposal]] = {}
-        """The calls of each entry in flight, by the event that marks its end."""
+        self._abandoned: dict[int, asyncio.Event] = {}
+        """The end of each entry in flight whose caller has gone, by session, or 0 for any other call."""
 
     @property
     def pending_commands(self) -> int:
@@ -283,6 +283,10 @@ class Proposer:
         self._pending_releases -= proposal.bulk_releases
         if proposal.is_urgent:
             self.bulk_turns.end_urgent_call()
+        if proposal.entry_ended is not None and not proposal.entry_ended.is_set():
+            commands = proposal.commands
+            session = commands[0].origin.session if len(commands) == 1 else 0
+            self._abandoned[session] = proposal.entry_ended
 
     def _defer(self, proposal: Proposal, delay: float) -> None:
         self._deferred.append(proposal)
@@ -317,11 +321,14 @@ class Proposer:
         proposal.is_urgent = True
         self.bulk_turns.begin_urgent_call()
 
+    def has_abandoned(self, session: int) -> bool:
+        """Return whether a command of a session may be in flight although its call has ended."""
+        return session in self._abandoned or 0 in self._abandoned
+
     async def wait_for_abandoned(self) -> None:
         """Wait for the entries in flight that hold a command whose call has timed out or been cancelled."""
-        for ended, proposals in list(self._in_flight.items()):
-            if not ended.is_set() and any(proposal.waker.done() for proposal in proposals):
-                await ended.wait()
+        for ended in list(self._abandoned.values()):
+            await ended.wait()
 
     def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
         """Raise Overloaded if a batch would be shed, so that it need not be parsed.
@@ -568,7 +575,8 @@ class Proposer:
     ) -> AppliedEntry | None:
         """Propose an entry and answer its calls. Return None if it failed."""
         ended = asyncio.Event()
-        self._in_flight[ended] = proposals
+        for proposal in proposals:
+            proposal.entry_ended = ended
         try:
             applied = await self._propose(data)
         except asyncio.CancelledError:
@@ -582,8 +590,10 @@ class Proposer:
                 raise
             return None
         finally:
-            del self._in_flight[ended]
             ended.set()
+            self._abandoned = {
+                session: each for session, each in self._abandoned.items() if each is not ended
+            }
         _resolve_proposals(proposals, applied, first_row)
         return applied
 

@@ -104,7 +104,7 @@ def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
             high = await calls.start("high", HIGH, timeout=0.05)
             with pytest.raises(Overloaded) as error:
                 await high
-            assert error.value.retry_after == admission.RETRY_AFTER_SECONDS
+            assert error.value.retry_after >= admission.RETRY_AFTER_SECONDS
             assert calls.shed == ["HIGH"]
             assert not release.done()
             assert not calls.admission._lanes[HIGH]
@@ -204,6 +204,24 @@ def test_only_an_idle_leader_admits_more_than_the_window(run):
                 await clock.advance(admission.EXTRA_CALL_SECONDS)
                 assert calls.started == list(range(count))
             assert not clock.timers
+
+    run(scenario())
+
+
+@pytest.mark.usefixtures("_no_burst")
+def test_retry_delay_grows_while_calls_keep_waiting(run):
+    async def scenario():
+        clock = SteppedClock()
+        async with Calls(clock) as calls:
+            await calls.fill()
+            delays, waiter = [], asyncio.Future()
+            calls.admission.enter(waiter, LOW)
+            for clock.now in (0, 15, 600):
+                delays.append(calls.admission.shed(LOW, 1).retry_after)
+            calls.admission.leave(waiter, LOW)
+            calls.admission.enter(waiter, LOW)
+            delays.append(calls.admission.shed(LOW, 1).retry_after)
+            assert delays == [1, 5, 10, 1]
 
     run(scenario())
 

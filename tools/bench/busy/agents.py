@@ -142,6 +142,7 @@ class Agent:
                 if not retry_after_ms and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     raise
             pause = min(retry_after_ms / 1000 * 2**attempt, OVERLOAD_BACKOFF_S_MAX)
+            pause = max(pause, retry_after_ms / 1000)
             await asyncio.sleep(pause * self._rng.uniform(1, 2))
         assert result is not None, "the stream has ended"
         response, trailers = result
