@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
+from operator import add
 
 import numpy as np
 
@@ -35,7 +36,10 @@ def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
     """
     if not state.rules.contested_shares:
         return usage
-    counted = {kind: amount for kind, amount in usage.items() if counts_kind(state, row, kind)}
+    by_kind = sole_users(state)
+    # Most kinds have no sole user.
+    kinds = (kind for kind in usage if by_kind.get(kind) == () or counts_kind(state, row, kind))
+    counted = {kind: usage[kind] for kind in kinds}
     if row < 0 or not (state.pools.by_tenant or state.quotas.lending.active):
         return counted
     exempt = np.maximum(pool_usage(state, row), _covered_by_nominal(state, row))
@@ -114,11 +118,14 @@ def _find_sole_users(state: State) -> SoleUsers:
     quotas = state.quotas
     root = quotas.row(ROOT)
     requested = state.queue.buckets.requested
-    totals = (quotas.used[root] + quotas.held[root]).tolist()
-    found = {}
+    totals = map(add, quotas.used[root].tolist(), quotas.held[root].tolist())
+    rivals = state.caches.shares.rivals
+    found: SoleUsers = {}
     for kind, (name, total) in enumerate(zip(state.kinds.names, totals, strict=False)):
-        if name in requested:
-            found[kind] = _sole_requesters(state, kind, total)
+        if agent_types := requested.get(name):
+            pair = rivals.get(name)
+            has_rivals = pair is not None and pair[0] in agent_types and pair[1] in agent_types
+            found[kind] = () if has_rivals else _sole_requesters(state, kind, total)
         elif total and kind not in state.kinds.models:
             found[kind] = _sole_holders(state, kind, total)
     return found
@@ -126,16 +133,18 @@ def _find_sole_users(state: State) -> SoleUsers:
 
 def _sole_requesters(state: State, kind: int, total: int) -> tuple[int, ...]:
     """Return the positions that have all holdings of a kind, and all requests for it."""
-    agent_types = iter(state.queue.buckets.requested[state.kinds.names[kind]])
-    positions = _positions(state, state.quotas.row(next(agent_types)))
-    users = _holding_all(state, positions, kind, total)
-    for agent_type in agent_types:
-        if not users:
-            break
+    name = state.kinds.names[kind]
+    agent_types = iter(state.queue.buckets.requested[name])
+    first = next(agent_types)
+    common = _positions(state, state.quotas.row(first))
+    for other in agent_types:
         work.spend(3)
-        positions = _positions(state, state.quotas.row(agent_type))
-        users = tuple(each for each in users if each in positions)
-    return users
+        positions = _positions(state, state.quotas.row(other))
+        common = tuple(each for each in common if each in positions)
+        if not common:
+            state.caches.shares.rivals[name] = first, other
+            return ()
+    return _holding_all(state, common, kind, total)
 
 
 def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:

@@ -12,19 +12,20 @@ import numpy as np
 
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.state.quotas.shares import Share, max_share
-from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.quotas.usage_history import Amounts
 from raftalloc.core.state.root import State
+
+ROOT_ROW, DEFAULT_ROW = 0, 1
+"""Every quota tree begins with these, and neither can be deleted."""
 
 
 def top_rows(state: State) -> tuple[int, ...]:
     """Return the quotas that do not compete: `root`, and usually `default`."""
-    quotas = state.quotas
-    default = quotas.row(DEFAULT)
-    is_configured = default in quotas.lending.configured_rows and state.rules.contested_shares
-    if is_configured and quotas.lending.nominal[default].max() > 0:
-        return (quotas.row(ROOT),)
-    return quotas.row(ROOT), default
+    lending = state.quotas.lending
+    is_configured = DEFAULT_ROW in lending.configured_rows and state.rules.contested_shares
+    if is_configured and lending.nominal[DEFAULT_ROW].max() > 0:
+        return (ROOT_ROW,)
+    return ROOT_ROW, DEFAULT_ROW
 
 
 def ranking_path(state: State, row: int) -> Iterator[int]:
@@ -51,7 +52,7 @@ def member_rows(state: State, row: int) -> Iterator[int]:
 def is_flat(state: State) -> bool:
     """Return whether the tree has no groups, so that one level of shares decides."""
     child_rows = state.quotas.child_rows
-    return len(child_rows) == sum(map(child_rows.__contains__, top_rows(state)))
+    return len(child_rows) == 1 + (DEFAULT_ROW in child_rows and DEFAULT_ROW in top_rows(state))
 
 
 def is_group(state: State, row: int) -> bool:

@@ -409,7 +409,9 @@ def _request_keys(state: State) -> list[Column]:
     tiers -= classes * RANKS_PER_CLASS
     keys = [tiers]
     if len(queue.turns.waiting) > 1:
-        keys += list(queue.turns.table.take(fields.agent * (classes < OVERDUE), axis=1))
+        parts = [part for part in queue.turns.table if part.any()]
+        numbers = fields.agent * (classes < OVERDUE) if parts else fields.agent
+        keys += [part.take(numbers) for part in parts]
     requeued = fields.request_id[fields.behind > 0].tolist()
     # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
     for request_id in work.counted(sorted(requeued), 1):
