@@ -138,7 +138,7 @@ class QuotaUsage(_message.Message):
     """
     share_millionths: _builtins.int
     """The weighted dominant share, in millionths: the largest fraction of any kind in the fleet that
-    the quota holds, divided by its weight.
+    the quota holds in competition with others, beyond its nominal, divided by its weight.
     """
     fair_share_factor_millionths: _builtins.int
     """Slurm's fair-share factor in millionths, where 1,000,000 is best. Set if entitlements were

@@ -62,6 +62,11 @@ def slot_ranks(state: State, new: Queued | None = None) -> Column:
     return cached[key]
 
 
+def slot_depths(state: State) -> Column:
+    """Return the depth of the quota whose nominal each bucket slot is within, or 0 if it borrows."""
+    return -(slot_ranks(state)[:-1] // (2 * _FULL))
+
+
 def _compute_slot_ranks(state: State, new: Queued | None) -> Column:
     buckets = state.queue.buckets
     slots = np.flatnonzero(buckets.occupied())
@@ -153,5 +158,6 @@ def _climb(state: State, rows: Column) -> Iterator[tuple[Column, Column]]:
 def _fractions(amounts: Column, wholes: Column) -> Column:
     """Return `amounts / wholes` on the scale `_FULL`, capped at 1, and 0 where a whole is 0."""
     divisor = wholes // (1 << 40) + 1  # Keeps the product within 64 bits.
-    fractions: Column = np.minimum(amounts, wholes) // divisor * _FULL
-    return fractions // np.maximum(wholes // divisor, 1)
+    scaled = np.minimum(amounts, wholes) // divisor * _FULL
+    fractions: Column = scaled // np.maximum(wholes // divisor, 1)
+    return fractions

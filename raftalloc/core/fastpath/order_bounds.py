@@ -213,7 +213,8 @@ class OrderBounds:
     @cached_property
     def _may_overflow(self) -> bool:
         """Whether the sum of the amounts, which are still unchecked, could overflow int64."""
-        return sum(self._run.inputs.amounts.tolist()) > FLEET_AMOUNT_MAX
+        total: int = sum(self._run.inputs.amounts.tolist())
+        return total > FLEET_AMOUNT_MAX
 
     @cached_property
     def _releases_in_foreign_pool(self) -> bool:

@@ -112,6 +112,15 @@ def test_nominal_cores_give_no_precedence_on_another_teams_gpus():
     assert order(harness) == ["b", "a"]
 
 
+def test_starved_borrower_starts_but_takes_little_of_the_nominal():
+    harness = Harness(node("n", cpu=4), team("a", cpu=4), job("a", cpu=1, count=999), replicas=None)
+    harness.submit(job("b", cpu=1, count=99))
+    for _ in range(13 * 4):
+        harness.advance(HOUR // 4)
+        harness.release(*(grant.allocation_id for grant in harness.live_grants()))
+    assert 1 <= harness.values(Granted, "agent_id").count("b") <= 3
+
+
 def test_share_counts_only_what_is_borrowed():
     harness = Harness(node("n", cpu=10), team("a", cpu=6), job("a", cpu=8), job("b", cpu=2))
     assert share(harness, "a") == 200_000

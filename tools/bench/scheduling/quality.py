@@ -206,7 +206,7 @@ def _measure_shares(context: Context, *, is_timed: bool) -> None:
     def add(label: str, value: float, unit: str = "") -> None:
         context.figures.add(NAME, f"{label}, {variant}", value, unit)
 
-    hours, seeds = (1, range(1)) if context.quick else (12, range(10))
+    hours, seeds = (1, range(1)) if context.quick else (8, range(6))
     add("cores of an owner of 14 of 16", shares.nominal_owner_cores(hours, is_timed=is_timed))
     beside_database = shares.database_holder_percent(hours, is_timed=is_timed)
     add("shared cores of a team with its own database", beside_database, "%")

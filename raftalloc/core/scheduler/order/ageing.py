@@ -12,6 +12,9 @@ allocations add up to less than `SHARE_MAX` of each requested kind. One request 
 so their use is also metered over time (`state.queue.overdue_use`). The rank lasts for one start, or
 until no start can be planned.
 
+A request that waits behind work within nominal is considered only once in `PROGRESS_INTERVALS`. It still
+starts eventually, but borrowers do not take a steady part of the owners' nominal.
+
 Reviews need no timer. Rank matters only when something is decided, so each period's first entry has one.
 
 This needs the rule `bounded_ageing`. Without it, timers raise every bucket's head (`Queue.level_at`).
@@ -25,7 +28,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.fairshare import nominal
 from raftalloc.core.model.commands import FIFO, LOW
 from raftalloc.core.model.events import Aged
 from raftalloc.core.model.quantities import Vector
@@ -110,6 +114,8 @@ def _candidates(state: State, period: int) -> Iterator[PendingRequest]:
             oldest[bucket.slot] = bucket.oldest
             queued_ms[bucket.slot] = queue.requests[bucket.oldest].queued_ms
     has_waited = queued_ms + intervals * ageing_ms <= state.now_ms
+    if nominal.ranks_by_nominal(state) and not _begins_progress_period(state):
+        has_waited &= ~_behind_nominal(state, intervals)
     heads = np.sort(oldest[buckets.occupied() & (intervals > 0) & has_waited])
     if not len(heads):
         return
@@ -122,6 +128,20 @@ def _candidates(state: State, period: int) -> Iterator[PendingRequest]:
         ahead = recent[overtaking.ahead_in_line(state, pending, recent)]
         if not overtaking.started_later(state, pending, ahead).any():
             yield pending
+
+
+def _begins_progress_period(state: State) -> bool:
+    period_ms = PROGRESS_INTERVALS * state.queue.settings.ageing_ms
+    return state.now_ms // period_ms != state.freed.previous_entry_ms // period_ms
+
+
+def _behind_nominal(state: State, classes: Column) -> Mask:
+    """Select the slots that another of their class precedes by being within a nominal quota."""
+    depths = nominal.slot_depths(state)
+    deepest = np.zeros(classes.max() + 1, np.int64)
+    np.maximum.at(deepest, classes, depths)
+    is_behind: Mask = depths < deepest[classes]
+    return is_behind
 
 
 def _granted_after(state: State, at_ms: int) -> Column:
