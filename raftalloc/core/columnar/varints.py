@@ -10,18 +10,23 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.columnar.jit import JitLoop, Octets, OutputColumn
 
 BYTES_MAX: Final = 10
 """Maximum encoded size of one value."""
 _SIZE_THRESHOLDS: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
+_STEP: Final = 2_000
+"""Values that the interpreted loop encodes between two chances to pause."""
 _SIGN: Final = -(1 << 63)
 _LOGICAL_SHIFT_MASK: Final = (1 << 57) - 1
 
 
 def read(data: bytes) -> Column:
     """Decode varints. Raise ValueError if one is truncated or too long."""
+    if not read_into.is_compiled:
+        work.spend(len(data) // 2)
     numbers = np.empty(len(data), np.int64)
     count = read_into.run(data, numbers)
     if count < 0:
@@ -31,6 +36,13 @@ def read(data: bytes) -> Column:
 
 def write(numbers: Column) -> bytes:
     """Encode a column as varints."""
+    if write_into.is_compiled:
+        return _write(numbers)
+    starts = work.counted(range(0, len(numbers), _STEP), min(len(numbers), _STEP))
+    return b"".join([_write(numbers[start : start + _STEP]) for start in starts])
+
+
+def _write(numbers: Column) -> bytes:
     data = np.empty(BYTES_MAX * len(numbers), np.uint8)
     return data[: write_into.run(numbers, data)].tobytes()
 

@@ -163,6 +163,7 @@ def _queue_or_reject(
     The reason given is the first that applies: the request can never fit (`impossible`), it fits but
     the capacity is kept for a pending request (`kept_for_other`), or something is short now.
     """
+    work.spend(200)
     # An alternative demand that only a throttled node blocks is the more useful explanation.
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)

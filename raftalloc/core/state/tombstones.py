@@ -10,6 +10,7 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.fields import StringTableBuilder
@@ -75,6 +76,7 @@ class Tombstones:
 
     def get(self, ended_id: int) -> EndedRecord | None:
         """Return an ID's tombstone, or None if it has none."""
+        work.spend(5 + min(self._count, self._ring.shape[1]) // 2_000)
         # Unwritten columns hold garbage. Once the ring is full, the slice covers all of it.
         (positions,) = (self._ring[_ID, : self._count] == ended_id).nonzero()
         if not len(positions):

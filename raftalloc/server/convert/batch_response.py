@@ -38,7 +38,6 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
-from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import (
     STRING_COLUMNS,
     AllocationBatch,
@@ -161,7 +160,7 @@ def _classify_outcomes(
             _is_simple_release(state, envelope, outcome),
             _is_renewal(envelope, outcome),
         )
-        for envelope, outcome in zip(envelopes, work.counted(part, 4), strict=True)
+        for envelope, outcome in zip(envelopes, work.counted(part, 10), strict=True)
     ]
     is_grant, is_release, is_renewal = np.array(flags_by_outcome).T  # One mask per flag.
     return _Candidates(is_grant, is_release, is_renewal & rows.brief_renewals)
@@ -286,8 +285,7 @@ def _is_simple_release(state: State, envelope: CommandEnvelope, outcome: Outcome
 
 def _replacement(state: State, command: Release) -> int:
     """Return the id that replaced a released allocation in a migration, or 0."""
-    ended = views.tombstone(state, command.allocation_id)
-    return ended.replacement if ended is not None else 0
+    return state.allocations.tombstones.replacement_of(command.allocation_id)
 
 
 def _row_outcome(

@@ -86,6 +86,11 @@ def test_varints_match_protobuf(numbers: list[int]) -> None:
     assert varints.read(data).tolist() == numbers
 
 
+def test_long_column_of_varints_survives_a_round_trip() -> None:
+    column = np.arange(-10, 4_500) * 1_001
+    assert varints.read(varints.write(column)).tolist() == column.tolist()
+
+
 @given(st.lists(st.binary(max_size=3) | st.just(b"\xff" * 8), max_size=6).map(b"".join))
 def test_arbitrary_bytes_decode_or_fail_as_in_protobuf(data: bytes) -> None:
     try:
