@@ -33,7 +33,7 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.fields import StringTableBuilder, select_strings
 from raftalloc.core.encoding.layout import ITEMS_MAX, Field, Layout, UnionLayout
 from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
-from raftalloc.core.model.frozen import fast_init
+from raftalloc.frozen import fast_init
 
 Item = TypeVar("Item", covariant=True)
 COMMANDS = UnionLayout(get_args(Command))

@@ -25,11 +25,11 @@ from raftalloc.core.model import (
     throttle,
 )
 from raftalloc.core.model.audit import RecordCall
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.placement_spec import Constraint as Constraint
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
+from raftalloc.frozen import fast_init
 
 LOW: Final = 1
 MEDIUM: Final = 2

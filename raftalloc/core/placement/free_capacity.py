@@ -9,13 +9,13 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.fleet.matrix import weighted_score
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS, ProtectedStarts
 from raftalloc.core.state.root import State
+from raftalloc.frozen import fast_init
 
 
 @fast_init

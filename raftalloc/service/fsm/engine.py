@@ -32,12 +32,12 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Renew, Resize
 from raftalloc.core.model.events import EntrySkipped, EventRecord
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.recovery import SchedulingPaused
 from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
+from raftalloc.frozen import fast_init
 from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
 from raftalloc.service.fsm.failures import EncodingFailed, EntryFailed

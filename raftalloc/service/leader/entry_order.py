@@ -56,6 +56,9 @@ def group_into_runs(calls: list[AnyCall]) -> list[AnyCall]:
     """Reorder calls that are in arrival order."""
     if len(calls) <= RUN_MIN:
         return calls
+    kinds = {type(call.commands[0].command) for call in calls if len(call.commands) == 1}
+    if kinds <= {Allocate, Release}:  # They already form one run between any two batches.
+        return calls
     slots = list(_assign_slots(calls))
     return [calls[position] for position in sorted(range(len(calls)), key=slots.__getitem__)]
 

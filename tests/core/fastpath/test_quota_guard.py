@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -10,8 +11,9 @@ from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands
+from raftalloc.core.model.costs import Price, SetPrices
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.periods import ROLLING
+from raftalloc.core.model.periods import COST, LIFETIME, ROLLING
 from raftalloc.core.model.quota_spec import (
     NO_COUNT_LIMIT,
     PREEMPT,
@@ -120,6 +122,29 @@ def test_commands_are_batched_under_reservations_and_quota_rules(seed):
 @pytest.mark.slow
 def test_commands_are_batched_under_budgets_and_per_agent_limits(seed):
     assert run_quota_walk(seed, 30, metered_quotas)[0] > 20
+
+
+def tallied_quotas(walk: Walk, rng: RandomSource) -> None:
+    """Set prices with fractional rates, and budgets that the batches reach."""
+    picos = (0, 70_001, 1_800_000, 10**8 + 7)
+    prices = tuple(Price(kind, "", rng.choice(picos)) for kind in ("api_quota", "cpu", "memory"))
+    walk.submit(rng, SetPrices(prices, (), "USD"))
+    at_zero = rng.choice((REFUSE, REFUSE, PREEMPT))
+    cost = Budget(COST, rng.choice((1, 20, 500, 10**9)), ROLLING, 60_000, at_zero)
+    cores = Budget("cpu", rng.choice((50, 10**6)), ROLLING, 60_000, at_zero)
+    lifetime = replace(cost, period=LIFETIME, length_ms=0)
+    spec = QuotaSpec(
+        budgets=rng.choice(((), (cost,), (cost, cores))),
+        workflow_budgets=rng.choice(((), (lifetime,), (cost, cores))),
+        soft=rng.choice((True, False, False, False, False)),
+    )
+    name = rng.choice((*QUOTAS, "root"))
+    walk.submit(rng, commands.ApplyQuotas((QuotaNode(name, "", allowance=spec),)))
+
+
+@pytest.mark.slow
+def test_random_commands_are_batched_under_tallied_budgets():
+    assert run_quota_walk(0, 30, tallied_quotas)[0] > 20
 
 
 def batched_grants(harness: Harness, applied: ApplyResult) -> int:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from raftalloc.core.encoding.results import EventColumns
@@ -11,19 +9,16 @@ from raftalloc.core.invariants import check
 from raftalloc.core.model import commands
 from raftalloc.core.model.costs import Price, SetPrices
 from raftalloc.core.model.events import BudgetReached, Ended, Granted
-from raftalloc.core.model.periods import COST, LIFETIME, ROLLING
+from raftalloc.core.model.periods import COST
 from raftalloc.core.model.periods import DAY as DAILY
-from raftalloc.core.model.quota_spec import PREEMPT, REFUSE, Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.core.state.quotas import budgets
 from tests.core.fastpath.support import events_of
-from tests.core.fastpath.test_quota_guard import run_quota_walk
 from tests.core.support.budgets import set_prices, set_quota, spent
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import DAY, HOUR, Harness
 from tests.core.support.replicas import FastPathReplica
-from tests.core.support.walk import QUOTAS, Walk
-from tools.support.choices import RandomSource
 
 
 def priced_cluster(**settings) -> Harness:
@@ -128,26 +123,3 @@ def test_displaced_workflow_lets_its_pending_request_start(monkeypatch, is_waiti
         harness.submit(allocate(cpu=1000, wait_ms=DAY))
     harness.submit(*(allocate(cpu=1000, workflow_id=name) for name in "xyz"))
     assert "".join(harness.values(Granted, "workflow_id")) == ("wxywz" if is_waiting else "wxyz")
-
-
-def tallied_quotas(walk: Walk, rng: RandomSource) -> None:
-    """Set prices with fractional rates, and budgets that the batches reach."""
-    picos = (0, 70_001, 1_800_000, 10**8 + 7)
-    prices = tuple(Price(kind, "", rng.choice(picos)) for kind in ("api_quota", "cpu", "memory"))
-    walk.submit(rng, SetPrices(prices, (), "USD"))
-    at_zero = rng.choice((REFUSE, REFUSE, PREEMPT))
-    cost = Budget(COST, rng.choice((1, 20, 500, 10**9)), ROLLING, 60_000, at_zero)
-    cores = Budget("cpu", rng.choice((50, 10**6)), ROLLING, 60_000, at_zero)
-    lifetime = replace(cost, period=LIFETIME, length_ms=0)
-    spec = QuotaSpec(
-        budgets=rng.choice(((), (cost,), (cost, cores))),
-        workflow_budgets=rng.choice(((), (lifetime,), (cost, cores))),
-        soft=rng.choice((True, False, False, False, False)),
-    )
-    name = rng.choice((*QUOTAS, "root"))
-    walk.submit(rng, commands.ApplyQuotas((QuotaNode(name, "", allowance=spec),)))
-
-
-@pytest.mark.slow
-def test_random_commands_are_batched_under_tallied_budgets():
-    assert run_quota_walk(0, 30, tallied_quotas)[0] > 20

@@ -119,13 +119,13 @@ from raftalloc.core.model.events.reservations import (
     ReservationMoved,
     ReservationOpened,
 )
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.quota_spec import (
     QuotaBurst,
     QuotaOverrun,
     QuotaPassed,
 )
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.frozen import fast_init
 
 __all__ = [
     "AWAITING_CAPACITY",

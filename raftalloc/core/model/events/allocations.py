@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import (
     Label,
 )
@@ -15,6 +14,7 @@ from raftalloc.core.model.saved_request import (
     RequeueSpec,
     SavedRequest,
 )
+from raftalloc.frozen import fast_init
 
 
 @fast_init

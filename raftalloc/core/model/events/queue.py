@@ -11,7 +11,6 @@ from raftalloc.core.model.commands import (
     PRIORITY_WITH_FAIRSHARE,
     Constraint,
 )
-from raftalloc.core.model.frozen import fast_init
 from raftalloc.core.model.placement_spec import (
     NO_PLACEMENT_SPEC,
     GangRole,
@@ -19,6 +18,7 @@ from raftalloc.core.model.placement_spec import (
     total_demand,
 )
 from raftalloc.core.model.quantities import Vector
+from raftalloc.frozen import fast_init
 
 
 @dataclass(frozen=True, slots=True)
