@@ -100,9 +100,8 @@ class AllocationBatch:
             firsts, self.location_index = distinct_rows(keys)
             keys = keys.take(firsts, axis=0)
         as_bytes = keys.view(f"V{keys.itemsize * keys.shape[1]}").reshape(-1).tolist()
-        self.locations: list[Location] = list(
-            map(state.fleet.locations.__getitem__, work.counted(as_bytes, 3))
-        )
+        work.spend(3 * len(as_bytes))
+        self.locations: list[Location] = list(map(state.fleet.locations.__getitem__, as_bytes))
 
     def column(self, name: str) -> Column:
         """Return a copied column, shape `(allocations,)`."""
