@@ -63,11 +63,14 @@ def slot_ranks(state: State, new: Queued | None = None) -> Column:
 
 
 def slot_depths(state: State) -> Column:
-    """Return the depth of the quota whose nominal each bucket slot is within, or 0 if it borrows."""
-    return -(slot_ranks(state)[:-1] // (2 * _FULL))
+    """Return the depth of the quota whose nominal each bucket slot waits for, or 0 if it borrows.
+
+    A quota that uses exactly its nominal counts too, since it gets back what it releases.
+    """
+    return -(_compute_slot_ranks(state, None, needs_room=False)[:-1] // (2 * _FULL))
 
 
-def _compute_slot_ranks(state: State, new: Queued | None) -> Column:
+def _compute_slot_ranks(state: State, new: Queued | None, *, needs_room: bool = True) -> Column:
     buckets = state.queue.buckets
     slots = np.flatnonzero(buckets.occupied())
     work.spend(100 + len(slots) // 5)
@@ -87,7 +90,7 @@ def _compute_slot_ranks(state: State, new: Queued | None) -> Column:
         rows = np.append(rows, state.quotas.charged_row(new.agent_type))
         slots = np.append(slots, -1)
     if len(slots):
-        ranks[slots] = _rank(state, rows, needs, kinds)
+        ranks[slots] = _rank(state, rows, needs, kinds, needs_room=needs_room)
     return ranks
 
 
@@ -110,7 +113,7 @@ def _quota_rows(state: State, slots: Column) -> Column:
     return rows[types]
 
 
-def _rank(state: State, rows: Column, needs: Column, kinds: Column) -> Column:
+def _rank(state: State, rows: Column, needs: Column, kinds: Column, *, needs_room: bool) -> Column:
     """Rank requests by their quota rows and their (requests, kinds) needs."""
     levels = list(_climb(state, rows))
     ranks = np.full(len(rows), BORROWS, np.int64)
@@ -128,7 +131,8 @@ def _rank(state: State, rows: Column, needs: Column, kinds: Column) -> Column:
         for column, amounts in enumerate(np.where(needs > 0, needs, NO_LIMIT)[requests].T):
             np.minimum.at(smallest[:, column], indexes[level_rows], amounts)
     # The most that a request within nominal may need.
-    largest = np.where(nominal > 0, np.where(load + smallest <= nominal, nominal, 0), NO_LIMIT)
+    has_room = load + smallest * needs_room <= nominal
+    largest = np.where(nominal > 0, np.where(has_room, nominal, 0), NO_LIMIT)
     used = _fractions(load, nominal).max(axis=1)
     totals = np.array([min(state.fleet.totals[kind], NO_LIMIT) for kind in kinds.tolist()])
     dominant = (_fractions(needs, totals) + (needs > 0)).argmax(axis=1)
