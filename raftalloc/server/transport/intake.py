@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL
 from raftalloc.core import work
+from raftalloc.errors import Overloaded
 from raftalloc.memory import drop_tracebacks
 from raftalloc.service.timer_wheel import TimerWheel
 
@@ -39,6 +40,8 @@ HURRIED_BATCH_MAX: Final = 16
 """The other calls in a batch while a CRITICAL one is open, since each stage of its entry waits for a batch."""
 BATCH_POLLS_MAX: Final = 128
 """Long polls come last in a batch, so that a mass wake-up delays an entry by only this many."""
+NEW_POLLS_MAX: Final = 16_384
+"""Bounds the long polls that await their first step, in which the other limits apply."""
 _STEP_COST: Final = 150
 """Includes reading and writing the call's messages, which happens while the gate pauses."""
 
@@ -56,6 +59,8 @@ class Intake:
         self._ready_urgent: deque[Ticket] = deque()
         self._ready_writes: deque[Ticket] = deque()
         self._ready_polls: deque[Ticket] = deque()
+        self._new_polls: deque[Ticket] = deque()
+        self._arrivals = 0
         self._is_scheduled = False
         self._is_in_batch = False
 
@@ -64,7 +69,9 @@ class Intake:
 
         `on_done` gets the result and None, or None and the exception. It may be called at once.
         """
-        ticket = Ticket(self, self._ready_polls if is_poll else self._ready_writes, steps, on_done)
+        self._arrivals += 1
+        queue = self._new_polls if is_poll else self._ready_writes
+        ticket = Ticket(self, queue, self._arrivals, steps, on_done)
         call.waker = ticket
         ticket.advance()
         return ticket
@@ -79,6 +86,9 @@ class Intake:
         lane = None if is_critical else rank
         if lane is None and ticket.queue is self._ready_writes:
             ticket.queue = self._ready_urgent
+        is_poll = ticket.queue is self._new_polls
+        if is_poll and len(self._new_polls) >= NEW_POLLS_MAX:
+            raise Overloaded("too many long polls are starting; try again in 1 s", retry_after=1.0)
         self._open_critical += is_critical
         try:
             if lane is None or self._admission.enter(ticket, lane):
@@ -87,6 +97,8 @@ class Intake:
                 yield None
             else:
                 yield from self._wait_for_admission(ticket, lane, seconds)
+            if is_poll:
+                ticket.queue = self._ready_polls
             return (yield from steps)
         finally:
             self._open_critical -= is_critical
@@ -157,14 +169,34 @@ class Intake:
     def _run_batch(self) -> None:
         self._is_in_batch = True
         try:
-            self._advance(self._ready_urgent, BATCH_WRITES_MAX, BATCH_WRITES_MAX)
+            urgent, writes = self._advance_urgent()
+            # A flood of CRITICAL calls must not hold up the releases and notices that it causes.
+            hurried_max = max(HURRIED_BATCH_MAX, urgent)
             # A finished write admits a waiting one, which joins this batch.
-            self._advance(self._ready_writes, BATCH_WRITES_MAX, HURRIED_BATCH_MAX)
-            self._advance(self._ready_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
+            self._advance(self._ready_writes, BATCH_WRITES_MAX - writes, hurried_max - writes)
+            self._advance(self._ready_polls, BATCH_POLLS_MAX, min(hurried_max, BATCH_POLLS_MAX))
+            self._advance(self._new_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
         finally:
             self._is_scheduled = self._is_in_batch = False
-            if self._ready_urgent or self._ready_writes or self._ready_polls:
+            if self._ready_urgent or self._ready_writes or self._ready_polls or self._new_polls:
                 self.schedule()
+
+    def _advance_urgent(self) -> tuple[int, int]:
+        """Run the urgent calls, and return their number and that of the writes among them.
+
+        A few earlier writes keep their places, so that a request follows the release that makes room for it.
+        """
+        urgent, writes = self._ready_urgent, self._ready_writes
+        urgent_count = write_count = 0
+        while urgent and urgent_count < BATCH_WRITES_MAX:
+            work.spend(_STEP_COST)
+            if writes and write_count < HURRIED_BATCH_MAX and writes[0].arrival < urgent[0].arrival:
+                writes.popleft().advance()
+                write_count += 1
+            else:
+                urgent.popleft().advance()
+                urgent_count += 1
+        return urgent_count, write_count
 
     def _advance(self, ready: deque[Ticket], count_max: int, hurried_max: int) -> None:
         """A CRITICAL call can arrive midway, because the gate pauses a long step."""
@@ -193,15 +225,17 @@ class Ticket:
         "_task",
         "_timeout_slot",
         "_value",
+        "arrival",
         "extra_seconds",
         "queue",
     )
 
     def __init__(
-        self, intake: Intake, queue: deque[Ticket], steps: Steps[Any], on_done: OnDone
+        self, intake: Intake, queue: deque[Ticket], arrival: int, steps: Steps[Any], on_done: OnDone
     ) -> None:
         self._intake = intake
         self.queue = queue
+        self.arrival = arrival
         self.extra_seconds = 0.0
         self._steps: Steps[Any] | None = steps
         self._on_done: OnDone | None = on_done

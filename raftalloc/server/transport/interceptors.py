@@ -180,6 +180,8 @@ class CallInterceptor:
 
     def _record_failure(self, rpc: Rpc, call: Call, error: Exception) -> str:
         """Log a failed call and return the name of its status code."""
+        # The intake loop identifies a token's principal in another context.
+        bind_request(request_id=call.request_id, principal=call.principal)
         code = error.status.code if isinstance(error, PassedOn) else error_status_code(error)
         if isinstance(error, InvalidRequest):
             self._metrics.record_invalid_request()

@@ -230,6 +230,44 @@ def test_critical_call_waits_for_only_a_small_batch_of_other_calls():
     run(scenario)
 
 
+def test_critical_request_follows_the_release_that_was_sent_before_it():
+    async def scenario(harness):
+        await harness.add_node("box")
+        (held,) = (await allocate(harness, cpu=8_000)).granted.allocations
+        release = Started(harness, "Allocator/Release", build_release_request(held))
+        critical = allocate(harness, cpu=8_000, priority=CRITICAL)
+        assert (await critical).granted.allocations
+        await release
+
+    run(scenario)
+
+
+def test_flood_of_critical_calls_does_not_hold_up_releases():
+    async def scenario(harness):
+        await harness.add_node("box")
+        count = 3 * intake.HURRIED_BATCH_MAX
+        granted = await allocate(harness, cpu=1, count=count)
+        flood = [allocate(harness, cpu=1, priority=CRITICAL) for _ in range(count)]
+        releases = [
+            Started(harness, "Allocator/Release", build_release_request(each))
+            for each in granted.granted.allocations
+        ]
+        assert len({(await call).index for call in flood + releases}) == 1
+
+    run(scenario)
+
+
+def test_long_polls_are_limited_before_their_first_step(monkeypatch):
+    monkeypatch.setattr(intake, "NEW_POLLS_MAX", 2)
+
+    async def scenario(harness):
+        poll = notices_pb2.WaitForGrantRequest(request_id=1, wait_ms=1)
+        polls = [Started(harness, "Notices/WaitForGrant", poll) for _ in range(3)]
+        assert [isinstance(await each, Overloaded) for each in polls] == [False, False, True]
+
+    run(scenario)
+
+
 def test_admitted_call_keeps_its_whole_deadline(monkeypatch):
     monkeypatch.setattr(admission, "WAIT_SHARE", 1e-6)
     monkeypatch.setattr(admission, "ACTIVE_MAX", 0)
