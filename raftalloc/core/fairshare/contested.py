@@ -86,11 +86,21 @@ def refresh(state: State) -> None:
     """Find the sole users again, and drop the cached shares if they differ."""
     cache = state.caches.shares
     found = _find_sole_users(state) if state.rules.contested_shares else {}
-    if changes_shares(state, cache.sole_users, found):
+    history = _uncontested_history(state, found)
+    if history != cache.uncontested_history or changes_shares(state, cache.sole_users, found):
         cache.clear()
         cache.has_contest_changed = True
     cache.sole_users = found
+    cache.uncontested_history = history
     cache.is_contest_stale = False
+
+
+def _uncontested_history(state: State, by_kind: SoleUsers) -> Amounts:
+    """Return the cluster's past usage of the kinds for which `counts_kind` reads it."""
+    if not (state.quotas.history.enabled and state.rules.contested_shares):
+        return {}
+    everyone, _ = historical_usage(state, state.quotas.row(ROOT))
+    return {kind: amount for kind, amount in everyone.items() if by_kind.get(kind) != ()}
 
 
 def changes_shares(state: State, before: SoleUsers, after: SoleUsers) -> bool:

@@ -157,6 +157,17 @@ def test_new_request_contests_its_own_kinds():
     assert harness.submit(allocate("b", cpu=1)).token
 
 
+def test_brief_use_by_another_team_makes_a_kind_count_in_the_history():
+    settings = c.SetQueue(order=c.FAIR_SHARE, half_life_ms=HOUR, past_weight=1000)
+    harness = Harness(settings, node("n", cpu=10_000, disk=8000), team("b"))
+    harness.submit(job("a", disk=7000), job("a", cpu=1000), job("x", cpu=1000))
+    before = share(harness, "a")
+    visitor = harness.submit(job("b", disk=1000)).subject
+    harness.advance(60_000)
+    harness.release(visitor)
+    assert share(harness, "a") > 2 * before
+
+
 def test_own_pool_does_not_count():
     pool = SetPool("own", dedicated_to=("a",)), node("own", cpu=30, attributes=OWN_POOL)
     harness = Harness(node("n", cpu=10), *pool, job("a", cpu=30), job("a", cpu=4), job("b", cpu=6))
@@ -221,6 +232,16 @@ def test_agent_that_newcomers_keep_passing_becomes_overdue():
         harness.release(harness.live_grants()[1].allocation_id)
     assert starved in harness.values(Aged, "request_id")
     assert starved in harness.values(Granted, "request_id")
+
+
+def test_preemptor_keeps_its_claim_when_another_agent_gets_the_turn():
+    settings = c.SetQueue(preemption=c.LOWER_PRIORITY, min_run_ms=0)
+    harness = Harness(settings, node("n", cpu=5), job("a_1", cpu=1, priority=c.HIGH))
+    harness.submit(job("x", cpu=4, priority=c.LOW))
+    preemptor = harness.submit(job("a_1", cpu=4, priority=c.HIGH)).subject
+    harness.submit(job("a_2", cpu=4, priority=c.HIGH))
+    harness.advance(30_000)
+    assert [grant.allocation_id for grant in harness.last_events(Granted)] == [preemptor]
 
 
 def test_prioritized_request_takes_its_agents_turn_in_the_new_bucket():

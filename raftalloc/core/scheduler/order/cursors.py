@@ -121,8 +121,12 @@ class BucketCursors:
         if len(bucket.requests) == 1 or not duration_matters:
             return blocker
         claims = state.planned_starts.claims
-        claimants = (request_id for request_id in claims if request_id in bucket.requests)
-        if queued.request_id not in claims and any(map(state.has_firm_claim, claimants)):
+        claimants = (
+            each for each in claims if each in bucket.requests and each != queued.request_id
+        )
+        # Without turns, the head's own claim is the first to come due.
+        may_be_later = state.rules.contested_shares or queued.request_id not in claims
+        if may_be_later and any(map(state.has_firm_claim, claimants)):
             # Another request here has a claim on what its victims free. It may use that capacity, but
             # the probe may not, so the probe would prove nothing.
             return None
@@ -149,12 +153,17 @@ class BucketCursors:
 
     def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
         """Move to the next request that may fit, or return a blocker at the end of the bucket."""
-        requests = self._state.queue.requests
+        state = self._state
+        requests = state.queue.requests
+        # A request that gets ahead of a preemptor, by its turn or a new priority, must not hide it.
+        claims = state.planned_starts.claims if state.rules.contested_shares else ()
         for request_id in cursor.remaining:
             queued = requests[request_id].queued
             # A request without a duration may fit too, by running only until a reservation.
-            if _duration_ms(queued) < cursor.shortest_ms or (
-                not cursor.is_open_ended_blocked and imposed_end.applies(self._state, queued)
+            if (
+                _duration_ms(queued) < cursor.shortest_ms
+                or request_id in claims
+                or (not cursor.is_open_ended_blocked and imposed_end.applies(state, queued))
             ):
                 cursor.request_id = request_id
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)

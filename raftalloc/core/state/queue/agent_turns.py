@@ -18,6 +18,7 @@ from itertools import islice
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 
 AgentName = tuple[str, str]
@@ -124,19 +125,25 @@ class AgentLines:
         else:
             del self.by_agent[agent.number]
             del self._entries[agent.number]
+            self._compact()
 
     def update(self, agent: WaitingAgent) -> None:
         """Rank an agent's line by its current turn and first request."""
         entry = (*agent.turn, next(iter(self.by_agent[agent.number])), agent.number)
         self._entries[agent.number] = entry
         heappush(self._heap, entry)
+        self._compact()
+
+    def _compact(self) -> None:
         if len(self._heap) > 2 * len(self._entries) + 8:
+            work.spend(len(self._entries) // 10)
             self._heap = list(self._entries.values())
             heapify(self._heap)
 
     def first(self) -> int:
         """Return the ID of the request whose turn it is."""
         while not self._is_current(self._heap[0]):
+            work.spend(1)
             heappop(self._heap)
         return self._heap[0][2]
 
@@ -152,6 +159,7 @@ class AgentLines:
                 for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
                     heappush(frontier, (heap[child], child, None))
                 if not self._is_current(entry):
+                    work.spend(1)
                     continue
                 rest = islice(self.by_agent[number], 1, None)
             yield request_id

@@ -97,6 +97,7 @@ class ShareCache:
         nominal_ranks: Results of `nominal.slot_ranks`. Valid until any usage changes.
         sole_users: The result of `contested.refresh`, which must run again if `is_contest_stale`. No
             share may be read from the cache until then.
+        uncontested_history: The past usage that `contested.refresh` last saw of the kinds without rivals.
         rivals: By kind name, two agent types of different top-level quotas. While both request the kind,
             it has no sole user.
         has_contest_changed: Whether it has changed since the queue was last told.
@@ -116,6 +117,7 @@ class ShareCache:
     nominal_ranks: dict[Hashable, Column] = field(default_factory=dict)
     pools: DedicatedPools | None = None
     sole_users: SoleUsers = field(default_factory=dict)
+    uncontested_history: dict[int, int] = field(default_factory=dict)
     rivals: dict[str, tuple[str, str]] = field(default_factory=dict)
     is_contest_stale: bool = True
     has_contest_changed: bool = False
