@@ -640,15 +640,27 @@ def _read_exactly(descriptor: int, count: int) -> bytes | None:
     return b"".join(parts)
 
 
+def _is_cpu_confined() -> bool:
+    """Return whether an affinity mask or a container's quota keeps this process from using every core."""
+    if sys.platform == "linux" and len(os.sched_getaffinity(0)) < (os.cpu_count() or 1):
+        return True
+    try:
+        with open("/sys/fs/cgroup/cpu.max", encoding="ascii") as file:
+            return not file.read().startswith("max")
+    except OSError:
+        return False
+
+
 class CpuPressure:
     """Tells whether work of normal priority leaves less than half of a core idle."""
 
     TICKS_MIN = 20 * (os.cpu_count() or 1)
     """The shortest sample, about 0.2 s. Until it has passed, the previous answer stands."""
 
-    def __init__(self, path: str = "/proc/stat", cores: int = os.cpu_count() or 1) -> None:
+    def __init__(self, path: str = "/proc/stat", cores: int = 0) -> None:
+        """`cores` defaults to the host's. A confined process counts one, since idle cores may not be its own."""
         self._path = path
-        self._cores = cores
+        self._cores = cores or (1 if _is_cpu_confined() else os.cpu_count() or 1)
         self._busy_ticks = self._total_ticks = 0
         self._is_busy = False
 

@@ -66,6 +66,7 @@ def apply_adjustment(state: State, event: SpendingAdjusted) -> None:
 def tally(state: State, spender: spending.Spender, parts: Sequence[Part], sign: int) -> None:
     """Add (+1) or remove (-1) an allocation's load on its cost and workflow budgets."""
     for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        work.spend(4 * len(accounts))
         own = spending.tallied_loads(state, parts, workflow, accounts)
         if any(own):
             loads = [each.load + sign * load for each, load in zip(accounts, own, strict=True)]

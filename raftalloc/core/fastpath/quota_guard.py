@@ -241,6 +241,7 @@ def _can_defer_tally(state: State, spender: Spender, grants: int) -> bool:
     `grants` is 0 for a release, and otherwise the number of grants in the run.
     """
     for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        work.spend(4 * len(accounts))
         # Displacing a workflow's accounts wakes the queue.
         if (
             grants

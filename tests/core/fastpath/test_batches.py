@@ -50,7 +50,7 @@ HANDLED_STATE = {
         "allocations", "allocations_max", "burstable", "bursts", "child_counts", "child_rows",
         "free_rows", "held", "history", "implicit", "lending", "limit", "lineage", "names",
         "needs_overrun_check", "overruns", "parents", "soft", "specs", "used", "version",
-        "nominal_shares", "versions", "weights",
+        "nominal_shares", "timed", "versions", "weights",
         "implicit_count", "is_collecting", "last_used_ms", "was_collecting",
     },
 }  # fmt: skip

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +17,6 @@ from tools.bench.figures import Figures, quantiles_ms
 from tools.bench.profiling import machine
 from tools.bench.profiling.stopwatch import pauses
 from tools.bench.registry import Bench, Context
-from tools.bench.replica import stalls
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -87,17 +85,6 @@ def test_aged_benchmark_compares_the_end_of_a_run_with_its_first_third(run_bench
     assert report["aged"]["tasks"]["median"] == 300
     assert len(report["ratios"]) == 6
     assert all(ratio > 0 for ratio in report["ratios"].values())
-
-
-@pytest.mark.parametrize(
-    ("step_ms", "cpu_ms", "miss"),
-    [(50, 1_000, ""), (0, 1_000, "no step"), (101, 1_000, "step of 101"), (50, 1_600, "grows 16")],
-)
-def test_stalls_benchmark_names_each_missed_target(step_ms, cpu_ms, miss):
-    small = SimpleNamespace(step_ms={"grant": 5}, cpu_ms={"grant": 100}, elections=0)
-    large = SimpleNamespace(step_ms={"grant": step_ms}, cpu_ms={"grant": cpu_ms}, elections=0)
-    misses = list(stalls.find_misses("array", small, large))
-    assert [miss in each for each in misses] == [True] * bool(miss)
 
 
 def test_stopwatch_names_the_longest_step(tmp_path):

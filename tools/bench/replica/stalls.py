@@ -3,9 +3,6 @@
 Each case runs at a tenth of its size and at full size, on three replicas (one with `--quick`).
 The bench fails if a step or the growth in CPU time exceeds its target, if the term changes, or if
 a case records no step.
-
-A shared machine inflates single CPU times twofold or more. So a case that misses a target runs once more,
-and each operation keeps its lower times.
 """
 
 from __future__ import annotations
@@ -103,13 +100,6 @@ class Probe(Caller):
         steps = [step.cpu_ms for file, count in seen.items() for step in pauses(file)[count:]]
         self.step_ms[operation] = max(steps, default=0)
 
-    def keep_lower(self, repeat: Probe) -> None:
-        """Keep the lower times of this run and a repeated one, and the elections of both."""
-        for ours, theirs in (self.step_ms, repeat.step_ms), (self.cpu_ms, repeat.cpu_ms):
-            for operation, cpu_ms in theirs.items():
-                ours[operation] = min(ours[operation], cpu_ms)
-        self.elections += repeat.elections
-
     def _leader_cpu_ms(self) -> float:
         # The clock that clock_getcpuclockid(3) returns; /proc counts only in ticks of 10 ms.
         return 1000 * time.clock_gettime(~self._cluster.pid(self._leader) << 3 | 2)
@@ -133,18 +123,14 @@ async def measure(context: Context) -> None:
         for run in range(context.runs):
             size = CASES[name].size
             context.log(f"{name}: sizes {size // 10:,} and {size:,}")
-            sizes = size // 10, size
-            small, large = [await _run_case(context, name, each, f"{run}") for each in sizes]
-            if slow := "; ".join(_find_slow_operations(name, small, large)):
-                context.log(f"repeating, because {slow}")
-                for probe, each in zip((small, large), sizes, strict=True):
-                    probe.keep_lower(await _run_case(context, name, each, f"{run}-repeat"))
-            _record(context, name, small, large)
-            missed += find_misses(name, small, large)
+            small, large = [
+                await _run_case(context, name, each, run) for each in (size // 10, size)
+            ]
+            missed += _record(context, name, small, large)
     assert not missed, "; ".join(missed)
 
 
-async def _run_case(context: Context, name: str, size: int, run: str) -> Probe:
+async def _run_case(context: Context, name: str, size: int, run: int) -> Probe:
     async with TimedCluster.create(
         context.directory / f"{NAME}-{name}-{size}-{run}",
         replicas=1 if context.quick else 3,
@@ -163,37 +149,24 @@ async def _run_case(context: Context, name: str, size: int, run: str) -> Probe:
         return probe
 
 
-def _compare(name: str, small: Probe, large: Probe) -> Iterator[tuple[str, float, float, float]]:
-    """Yield each operation's label, longest step, total at full size and growth."""
+def _record(context: Context, name: str, small: Probe, large: Probe) -> Iterator[str]:
+    """Add a case's figures, and describe each missed target."""
+    add = context.figures.add
     for operation, cpu_ms in large.cpu_ms.items():
+        label = f"{name}: {operation}"
         step_ms = max(small.step_ms[operation], large.step_ms[operation])
         growth = max(cpu_ms, NOISE_MS) / max(small.cpu_ms[operation], NOISE_MS)
-        yield f"{name}: {operation}", step_ms, cpu_ms, growth
-
-
-def _record(context: Context, name: str, small: Probe, large: Probe) -> None:
-    add = context.figures.add
-    for label, step_ms, cpu_ms, growth in _compare(name, small, large):
         add(f"{NAME}, longest step", label, step_ms, "CPU ms")
         add(f"{NAME}, total at full size", label, cpu_ms, "CPU ms")
         add(f"{NAME}, CPU for 10 times the size", label, growth, "times")
-    if not context.quick:
-        add(f"{NAME}, elections", name, small.elections + large.elections, "terms")
-
-
-def _find_slow_operations(name: str, small: Probe, large: Probe) -> Iterator[str]:
-    for label, step_ms, _, growth in _compare(name, small, large):
         if step_ms > STEP_MS_MAX:
             yield f"{label} has a step of {step_ms:.0f} ms"
         if growth > GROWTH_MAX:
             yield f"{label} grows {growth:.0f} times"
-
-
-def find_misses(name: str, small: Probe, large: Probe) -> Iterator[str]:
-    """Describe each target that a case missed."""
-    yield from _find_slow_operations(name, small, large)
     if not any(large.step_ms.values()):
         yield f"{name} recorded no step, so the stopwatch does not see the event loop"
+    if not context.quick:
+        add(f"{NAME}, elections", name, small.elections + large.elections, "terms")
     if small.elections or large.elections:
         yield f"{name} changed the term"
 
