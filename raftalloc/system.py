@@ -642,7 +642,7 @@ def _read_exactly(descriptor: int, count: int) -> bytes | None:
 
 def _is_cpu_confined() -> bool:
     """Return whether an affinity mask or a container's quota keeps this process from using every core."""
-    if sys.platform == "linux" and len(os.sched_getaffinity(0)) < (os.cpu_count() or 1):
+    if hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) < (os.cpu_count() or 1):
         return True
     try:
         with open("/sys/fs/cgroup/cpu.max", encoding="ascii") as file:

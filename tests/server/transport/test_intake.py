@@ -195,18 +195,18 @@ def test_token_requests_are_limited_per_entry():
 
 def test_waiters_of_one_entry_are_answered_in_one_step(monkeypatch):
     steps, answered_in = [], []
-    call_in_gate = Gate.call
+    run_batch = intake.Intake._run_batch
 
-    def record(gate, function, *arguments):
-        steps.append(function)
-        return call_in_gate(gate, function, *arguments)
+    def record(loop):
+        steps.append(loop)
+        run_batch(loop)
 
     async def scenario(harness):
         await harness.add_node("box")
         (held,) = (await allocate(harness, cpu=8_000)).granted.allocations
         queued = [allocate(harness, cpu=100, wait_ms=HOUR_MS) for _ in range(50)]
         ids = [(await call).queued.request_id for call in queued]
-        monkeypatch.setattr(Gate, "call", record)
+        monkeypatch.setattr(intake.Intake, "_run_batch", record)
         monkeypatch.setattr(Started, "_end", lambda _, data, _error: answered_in.append(len(steps)))
         for each in ids:
             poll = notices_pb2.WaitForGrantRequest(request_id=each, wait_ms=HOUR_MS // 2)
