@@ -173,7 +173,8 @@ def prioritize(
     connection: Connection,
     request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
     priority: Annotated[
-        arguments.Priority, typer.Argument(case_sensitive=False, help="The new priority.")
+        arguments.Priority,
+        typer.Argument(metavar="PRIORITY", case_sensitive=False, help="The new priority."),
     ],
 ) -> None:
     """Change the priority of a pending request, which keeps its ID and its age."""

@@ -104,10 +104,10 @@ def what_if(
     """Simulate changes on a copy of the current or a past state.
 
     These steps are written like the commands of the same name: submit, renew,
-    resize, migrate, release, terminate, cancel, register, cordon, uncordon, drain
-    and remove. The steps reserve, trigger, pool, move, quota, rule and queue follow
-    `reservation create`, `reservation trigger`, `pool update` (which here also
-    creates), `pool move`, `quota set`, `quota rule try` and `queue set`.
+    resize, migrate, release, terminate, cancel, prioritize, register, cordon,
+    uncordon, drain and remove. The steps reserve, trigger, pool, move, quota, rule
+    and queue follow `reservation create`, `reservation trigger`, `pool update` (which
+    here also creates), `pool move`, `quota set`, `quota rule try` and `queue set`.
 
     Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure
     NODE KIND=PERCENT` to set measured load, and `advance DURATION` to move the

@@ -84,7 +84,7 @@ def test_steps_parse_like_their_commands():
     )
     verbs = (
         "submit renew resize release cancel reserve register cordon uncordon measure migrate drain remove lose return "
-        "quota rule queue advance terminate trigger pool move"
+        "quota rule queue advance terminate trigger pool move prioritize"
     )
     assert set(whatif.STEP_NAMES) == set(verbs.split())
 
