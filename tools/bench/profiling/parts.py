@@ -82,6 +82,7 @@ TABLE: Final = {
     "raftalloc.decoded": CALLER,
     "raftalloc.errors": CALLER,
     "raftalloc.installation": CALLER,
+    "raftalloc.frozen": CALLER,
     "raftalloc.memory": CALLER,
     "raftalloc.small_files": CALLER,
     "raftalloc.ports": CALLER,

@@ -15,7 +15,6 @@ from raftalloc.cli.commands.requests.tables import allocation_table, describe_im
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.client.handles.acquire import CANCELLED
 from raftalloc.client.handles.holders import name_holders
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -160,7 +159,7 @@ async def _follow_request(
 
 
 def _withdrawal_error(queued: allocator_pb2.Queued, reason: str) -> Rejected:
-    if reason == CANCELLED:
+    if reason == "CANCELLED":
         return Rejected(reason, f"request {queued.request_id} was cancelled while it waited")
     blocker = f"; blocked by: {queued.why.message}" if queued.why.message else ""
     return Rejected(
