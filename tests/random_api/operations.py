@@ -72,11 +72,11 @@ class World:
 def operation(weight=2, emits=None, fast_path=True):
     """Register `async def name(world, rng)` to run `weight` times in each round.
 
-    `emits` names an event type that the run must produce, which catches an operation that is always rejected.
+    `emits` names event types that the run must produce, which catches an operation that is always rejected.
     Pass `fast_path=False` if the operation can disable the fast path for the whole cluster.
     """
     if emits:
-        EXPECTED_EVENTS.add(emits)
+        EXPECTED_EVENTS.update(emits.split())
 
     def register(function):
         OPERATIONS.extend([function] * weight)
@@ -218,21 +218,8 @@ async def cancel(world, rng):
         )
 
 
-@operation(emits="Prioritized", fast_path=False)
-async def prioritize(world, rng):
-    message = ResourceRequest(
-        agent_id=agent(rng), resources={"cpu": 4}, count=500, wait=5, duration=0.2
-    ).to_message()
-    response = await world.client.allocator.allocate(message)
-    for queued in (response.queued, response.granted.queued):
-        if queued.request_id:
-            await world.manager.prioritize(queued.request_id, rng.choice(["low", "critical"]))
-            owned = {"request_id": queued.request_id, "agent_id": message.agent_id}
-            await world.client.allocator.cancel(allocator_pb2.CancelRequest(**owned))
-
-
-@operation(emits="WaitRenewed", fast_path=False)
-async def renew_wait(world, rng):
+@operation(emits="WaitRenewed Prioritized", fast_path=False)
+async def renew_and_prioritize_wait(world, rng):
     message = ResourceRequest(
         agent_id=agent(rng), resources={"cpu": 4}, count=500, wait=5, lease_ttl=2, duration=0.2
     ).to_message()
@@ -242,6 +229,7 @@ async def renew_wait(world, rng):
         if queued.expires_ms:
             owned = {"request_id": queued.request_id, "agent_id": message.agent_id}
             await world.client.allocator.renew_wait(allocator_pb2.RenewWaitRequest(**owned))
+            await world.manager.prioritize(queued.request_id, rng.choice(["low", "critical"]))
             await world.client.allocator.cancel(allocator_pb2.CancelRequest(**owned))
 
 

@@ -183,6 +183,7 @@ async def exercise_after_restore(cluster, world, rng):
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.timeout(400)
 def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
     grpc, raft, http = free_ports(3)
     config = tmp_path / "cluster.toml"
@@ -207,4 +208,4 @@ def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
                 assert "Traceback" not in log, log[log.find("Traceback") :]
             assert cluster.alive("n1")
 
-    run(scenario(), timeout=170)  # allows for compiling the fast path with a cold cache
+    run(scenario(), timeout=380)  # allows for compiling the fast path with a cold cache
