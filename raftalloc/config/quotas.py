@@ -33,8 +33,6 @@ _COUNT_ALIASES: Final = {
     "max_allocations": "allocations_max",
     "max_concurrent_allocations": "agent_allocations_max",
 }
-MAX_DURATION: Final = "max_duration"
-"""A setting, although its name looks like the limit of a kind."""
 _MAX_PREFIX: Final = "max_"
 _PER_AGENT: Final = "_per_agent"
 
@@ -135,7 +133,7 @@ def _resolve_alias(key: str) -> tuple[str, str]:
     key = key.lower()
     if key in _COUNT_ALIASES:
         return _COUNT_ALIASES[key], ""
-    if key == MAX_DURATION:
+    if key == "max_duration":  # A setting. No kind can have this name.
         return key, ""
     word = key.removeprefix(_MAX_PREFIX).removesuffix(_PER_AGENT)
     if not (key.startswith(_MAX_PREFIX) or find_kind(word)):

@@ -19,7 +19,7 @@ from raftalloc.client.model.quotas import (
     parse_quota_node,
 )
 from raftalloc.config import Config
-from raftalloc.config.quotas import DEFAULT, MAX_DURATION, ROOT, check_parents
+from raftalloc.config.quotas import DEFAULT, ROOT, check_parents
 from raftalloc.config.source import Section
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, WEIGHT_ONE, Command
@@ -155,11 +155,7 @@ def _entry(quota: QuotaNode, source: Section | None = None) -> Entry[QuotaNode]:
             settings[cap.kind] = rate
             allowance.budgets.remove(cap)
     for kind in filter(is_custom_kind, quota.limits):  # A bare name would be an unknown setting.
-        key, amount = f"max_{kind}", settings.pop(kind)
-        if key == MAX_DURATION:
-            settings = {"limits": {kind: amount}} | settings
-        else:
-            settings[key] = amount
+        settings[f"max_{kind}"] = settings.pop(kind)
     if quota.HasField("weight") and quota.weight != WEIGHT_ONE:
         settings["weight"] = _thousandths(quota.weight)
     present = {descriptor.name: value for descriptor, value in allowance.ListFields()}

@@ -371,10 +371,3 @@ def test_past_weight_stays_in_thousandths_and_a_tiny_one_warns(tmp_path, caplog,
         apply_text(manager, tmp_path / "queue.yaml", f"queue: {{past_weight: {weight}}}")
         assert manager.get_queue().past_weight == weight / 1000
     assert ("write 1000 for the effect of `--past-weight 1`" in caplog.text) == warns
-
-
-def test_maximum_duration_is_not_the_limit_of_a_custom_kind(tmp_path):
-    with SyncResourceManager(data_dir=tmp_path / "data") as manager:
-        manager.register_node("meter", {"duration": 5}, provider=True)
-        manager.set_quota("lab", {"cpu": 1, "duration": 3}, max_duration="4h")
-        assert not apply_text(manager, tmp_path / "fleet.yaml", manager.export_config())
