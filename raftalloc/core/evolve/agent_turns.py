@@ -18,9 +18,11 @@ def join(state: State, pending: PendingRequest) -> None:
     if not agents.takes_turns(state):
         return
     is_waiting = (pending.queued.agent_type, pending.queued.agent_id) in state.queue.turns.waiting
+    rival = state.queue.turns.sole_agent(pending.queued.agent_type)
     agent = _count_request(state, pending)
     if not is_waiting:
         agents.load_holdings(state, agent)
+        _update_rival(state, rival)
     if update_turn(state, agent) and is_waiting:
         invalidation.on_reordered(state)
 
@@ -66,7 +68,14 @@ def leave(state: State, pending: PendingRequest) -> None:
             del agent.kinds[kind]
     if not agent.kinds:
         state.queue.turns.remove(agent)
+        _update_rival(state, state.queue.turns.sole_agent(pending.queued.agent_type))
     elif len(agent.kinds) < kind_count and update_turn(state, agent):
+        invalidation.on_reordered(state)
+
+
+def _update_rival(state: State, rival: WaitingAgent | None) -> None:
+    """Rank an agent that has begun or ceased to wait alone for its type."""
+    if rival is not None and update_turn(state, rival):
         invalidation.on_reordered(state)
 
 

@@ -2,6 +2,9 @@
 
 The agent that holds least goes first: its holdings are the largest fraction of the fleet that it has of
 any kind that it waits for. Among equals, the one whose last grant is oldest goes first.
+
+An agent that waits alone for its type has the first turn. Types with equal shares therefore keep the order
+of arrival. Otherwise every newcomer would pass the old requests, and outdate their plans.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
-from raftalloc.core.state.queue.agent_turns import AgentName, AgentTurn, WaitingAgent
+from raftalloc.core.state.queue.agent_turns import FIRST_TURN, AgentName, AgentTurn, WaitingAgent
 from raftalloc.core.state.root import State
 
 _WHOLE = 1 << 52
@@ -34,6 +37,11 @@ def rounded_total(state: State, kind: int) -> int:
 
 
 def compute_turn(state: State, agent: WaitingAgent) -> AgentTurn:
+    return turn_in_type(state, agent) if state.queue.turns.has_rival(agent.name) else FIRST_TURN
+
+
+def turn_in_type(state: State, agent: WaitingAgent) -> AgentTurn:
+    """Return the turn that an agent has beside another of its type."""
     held = 0
     for kind, amount in agent.amounts.items():
         if kind in agent.kinds:
@@ -48,16 +56,18 @@ def requested_kinds(state: State, queued: Queued) -> list[int]:
     return [column for column in columns if column >= 0]
 
 
-def turn_of(state: State, queued: Queued) -> AgentTurn:
-    """Return the turn of a new or pending request's agent."""
+def turn_of(state: State, queued: Queued, *, is_in_type: bool = False) -> AgentTurn:
+    """Return the turn of a new or pending request's agent. `is_in_type` assumes a rival of its type."""
     turns = state.queue.turns
     name = queued.agent_type, queued.agent_id
     if agent := turns.waiting.get(name):
-        return agent.turn
+        return turn_in_type(state, agent) if is_in_type else agent.turn
+    if not (is_in_type or turns.has_rival(name)):
+        return FIRST_TURN
     agent = WaitingAgent(name, 0, turns.remembered.get(name, 0))
     agent.kinds = dict.fromkeys(requested_kinds(state, queued), 1)
     load_holdings(state, agent)
-    return compute_turn(state, agent)
+    return turn_in_type(state, agent)
 
 
 def load_holdings(state: State, agent: WaitingAgent) -> None:

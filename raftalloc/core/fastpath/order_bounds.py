@@ -20,6 +20,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import contested, drf, nominal
+from raftalloc.core.fairshare.agents import turn_in_type
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
@@ -104,7 +105,8 @@ class OrderBounds:
             if agent is None:
                 return True
             numbers = self._holders.of_grants
-            stays_first = agent.turn == FIRST_TURN and agent.number not in self._holders.agents
+            is_first = turn_in_type(self._state, agent) == FIRST_TURN
+            stays_first = is_first and agent.number not in self._holders.agents
             if not (
                 stays_first or (numbers[self._run.inputs.quotas == quota] == agent.number).all()
             ):

@@ -201,6 +201,12 @@ def test_agent_that_holds_least_goes_first(cores):
     assert serve(harness, 1)[0] == "a_2"
 
 
+def test_types_with_equal_shares_keep_the_order_of_arrival():
+    harness = Harness(node("n", cpu=2), job("a", cpu=2), oracle=True)
+    harness.submit(job("x", cpu=2, priority=c.HIGH), job("a", cpu=2), job("b", cpu=2))
+    assert serve(harness, 3) == ["x", "a", "b"]
+
+
 def test_agents_that_hold_nothing_take_turns():
     harness = Harness(node("n", cpu=1), oracle=True)
     harness.submit(*(job(f"a_{number}", cpu=1, count=9) for number in (1, 2, 3)))

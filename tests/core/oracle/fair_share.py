@@ -120,6 +120,9 @@ def takes_turns(world: World) -> bool:
 def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
     """Return the dominant part that an agent holds of the kinds that it waits for, and its last token."""
     name = queued.agent_type, queued.agent_id
+    others = set(map(_agent, requests_beside(world, world.newcomer))) - {name}
+    if all(agent_type != queued.agent_type for agent_type, _ in others):
+        return Fraction(0), 0
     waiting = [each for each in requests_beside(world, None) if _agent(each) == name] or [queued]
     grants = _grants(world, name)
     parts = [Fraction(0)]

@@ -481,7 +481,7 @@ class QueueRank:
             state = contested.assuming_request(state, queued)
         self._state = state
         self._queued = queued
-        self._turns: dict[int, AgentTurn] = {}
+        self._turns: dict[tuple[int, bool], AgentTurn] = {}
         self._urgency, self._ranked = self._effective_rank(queued)
 
     def is_behind(self, pending: PendingRequest) -> bool:
@@ -504,13 +504,15 @@ class QueueRank:
                 return order
         if not state.queue.turns.waiting:
             return 0
-        first_turn, second_turn = self._turn(first), self._turn(second)
+        is_in_type = first.agent_type == second.agent_type
+        first_turn, second_turn = self._turn(first, is_in_type), self._turn(second, is_in_type)
         return (first_turn > second_turn) - (first_turn < second_turn)
 
-    def _turn(self, queued: Queued) -> AgentTurn:
-        if queued.request_id not in self._turns:  # That of a new agent costs a search.
-            self._turns[queued.request_id] = agents.turn_of(self._state, queued)
-        return self._turns[queued.request_id]
+    def _turn(self, queued: Queued, is_in_type: bool) -> AgentTurn:
+        key = queued.request_id, is_in_type
+        if key not in self._turns:  # That of a new agent costs a search.
+            self._turns[key] = agents.turn_of(self._state, queued, is_in_type=is_in_type)
+        return self._turns[key]
 
     def _effective_rank(self, queued: Queued) -> tuple[_Urgency, Queued]:
         """Return a request's urgency and itself, or those of a pending preemptor that ranks later."""

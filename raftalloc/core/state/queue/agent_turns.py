@@ -60,6 +60,7 @@ class AgentTurns:
     Attributes:
         remembered: The last service of the agents that stopped waiting most recently, so that one that
             submits a request at a time cannot always go first. It is emptied with the queue.
+        by_type: The waiting agents by agent type and ID.
         table: The turns, of shape (2, agent numbers). Number 0 always has `FIRST_TURN`.
         totals: The fleet capacity for which the turns were last checked.
     """
@@ -67,6 +68,7 @@ class AgentTurns:
     def __init__(self) -> None:
         self.waiting: dict[AgentName, WaitingAgent] = {}
         self.remembered: OrderedDict[AgentName, int] = OrderedDict()
+        self.by_type: dict[str, dict[str, WaitingAgent]] = {}
         self.table: Column = np.zeros((2, _NUMBERS_MIN), np.int64)
         self.totals: list[int] = []
         self._free: list[int] = []
@@ -76,10 +78,15 @@ class AgentTurns:
         if number == self.table.shape[1]:
             self.table = np.hstack([self.table, np.zeros_like(self.table)])
         agent = self.waiting[name] = WaitingAgent(name, number, self.remembered.pop(name, 0))
+        self.by_type.setdefault(name[0], {})[name[1]] = agent
         return agent
 
     def remove(self, agent: WaitingAgent) -> None:
         del self.waiting[agent.name]
+        agent_type, agent_id = agent.name
+        del self.by_type[agent_type][agent_id]
+        if not self.by_type[agent_type]:
+            del self.by_type[agent_type]
         self.set_turn(agent, FIRST_TURN)
         self._free.append(agent.number)
         if not self.waiting:
@@ -90,6 +97,16 @@ class AgentTurns:
             self.remembered[agent.name] = agent.served
             if len(self.remembered) > REMEMBERED_MAX:
                 self.remembered.popitem(last=False)
+
+    def has_rival(self, name: AgentName) -> bool:
+        """Return whether another agent of the same type waits."""
+        agents = self.by_type.get(name[0], ())
+        return len(agents) > (name[1] in agents)
+
+    def sole_agent(self, agent_type: str) -> WaitingAgent | None:
+        """Return the waiting agent of a type that has exactly one."""
+        agents = self.by_type.get(agent_type, {})
+        return next(iter(agents.values())) if len(agents) == 1 else None
 
     def set_turn(self, agent: WaitingAgent, turn: AgentTurn) -> None:
         agent.turn = turn
