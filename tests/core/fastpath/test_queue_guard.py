@@ -64,7 +64,10 @@ def release(outcome, agent="a"):
 def classify_pending(harness, at_ms):
     """Release once, so that new pending requests get a cached blocker and batching resumes."""
     node_id = f"spare{at_ms}"
-    held = harness.apply(at_ms, [node(node_id, disk=1), allocate("s", disk=1)]).outcomes[1]
+    first = allocate(
+        "s", disk=1, priority=commands.CRITICAL
+    )  # It overtakes nothing, so plans nothing.
+    held = harness.apply(at_ms, [node(node_id, disk=1), first]).outcomes[1]
     harness.apply(at_ms, [release(held, "s")])
     assert not harness.replicas.fast.queue.buckets.unknown().any()
 

@@ -72,9 +72,10 @@ def test_provider_only_allocation_has_no_node(harness):
 
 
 def test_pending_requests_are_listed_by_id_with_their_position(harness):
+    """The agents hold equal amounts, and `agent_0` was served less recently."""
     found = views.pending_requests(harness.state)
     assert [(w.request_id, w.position) for w in found] == [
-        (11, 2), (12, 3), (13, 4), (14, 5), (15, 6), (16, 1),
+        (11, 2), (12, 5), (13, 3), (14, 6), (15, 4), (16, 1),
     ]  # fmt: skip
     page = views.pending_requests(harness.state, after=12, limit=2)
     assert [w.request_id for w in page] == [13, 14]
