@@ -2,7 +2,7 @@
 
 Three things do not count:
 
-- a kind that nobody outside the quota's subtree holds or requests, if they use anything at all;
+- a kind that no quota outside the subtree holds or requests, unless the subtree is the only active one;
 - what is in use in the pools that are dedicated to that subtree alone; and
 - usage within the nominal quota. A pool's usage is part of that, as it is for borrowing and reclaim.
 
@@ -64,7 +64,7 @@ def _covered_by_nominal(state: State, row: int) -> Column:
 def counts_kind(state: State, row: int, kind: int) -> bool:
     """Return whether another quota holds or requests a kind. Tracked past usage counts as held.
 
-    A quota that is alone in the cluster ranks against nobody, so its share shows all that it holds.
+    If a quota is the only active one, its share affects no order and includes all its holdings.
     """
     by_kind = sole_users(state)
     if row not in by_kind.get(kind, (row,)) or all(row in users for users in by_kind.values()):
@@ -119,7 +119,7 @@ def _alone(by_kind: SoleUsers) -> list[int]:
 
 
 def _with_several_users(state: State, by_kind: SoleUsers) -> SoleUsers:
-    """Drop the kinds that one agent type uses. Like unused ones, they count for nobody."""
+    """Drop the kinds that only one agent type uses. Like unused kinds, they affect no share."""
     groups = state.quotas.child_rows
     return {kind: users for kind, users in by_kind.items() if not users or users[0] in groups}
 

@@ -1,4 +1,4 @@
-"""What ends the work that outlasts a burst."""
+"""Preemption or reclaim ends the allocations that outlast a burst."""
 
 import pytest
 
