@@ -109,7 +109,7 @@ CATALOG: Final[dict[str, Treatment]] = {
         creates="Granted",
         replaces="Resized",
         implies="Ended",
-        notes="Preempting Spared Migrating Stayed Terminated QuotaPassed",
+        notes="Preempting Spared Migrating Stayed Detached Terminated QuotaPassed",
     ),
     # A renewal is routine unless it moves the end time.
     "Renewed": Treatment(ROUTINE, ("allocation_id",), REPLACES, (ALLOCATION,)),

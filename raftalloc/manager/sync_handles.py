@@ -59,6 +59,7 @@ class SyncAllocation:
     granted_at: datetime | None
     expires_at: datetime | None
     ends_at: datetime | None
+    end_imposed: bool
     preempt_at: datetime | None
     index: int
 

@@ -190,6 +190,16 @@ class Allocations:
             self._live[_IS_CHARGED][rows] = True
             self._post(take(self._live, rows), times[resumed[first]], +1)
 
+    def detach(self, allocation_id: int, at_ms: int) -> None:
+        """Charge a draw to its own agent type from now on."""
+        _, rows = self._find(np.array([allocation_id]))
+        changes = {
+            "payer": self._live["agent_type"][rows],
+            "reservation_id": np.zeros(len(rows), np.int64),
+            CAUSE: np.full(len(rows), self._names[REQUESTED]),
+        }
+        self._change(rows, changes, at_ms)
+
     def resize(self, resizes: Sequence[tuple[int, Resized]]) -> None:
         """Apply resizes in rounds, each with at most one per allocation."""
         rounds: dict[int, list[tuple[int, Resized]]] = {}

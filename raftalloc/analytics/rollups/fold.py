@@ -34,6 +34,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.events import (
+    Detached,
     Ended,
     Event,
     Granted,
@@ -65,7 +66,7 @@ _BATCHED: Final = (Granted, Renewed, Ended)
 _SINGLE: Final = (
     *get_args(SupplyEvent | ReservationEvent | ActivityEvent),
     *(RetentionSuspended, TimeConfirmed, PricesSet, RulesSwitched),
-    *(Queued, Prioritized, Withdrawn, Preempting, Spared, Resized),
+    *(Queued, Prioritized, Withdrawn, Preempting, Spared, Resized, Detached),
     *(QuotaSet, QuotaDeleted, LeaderTook),
 )
 _CAPACITY_ONLY: Final = tuple(
@@ -324,7 +325,8 @@ class Fold:
         if type(event) is QuotaDeleted:
             # A collected quota has no work, but shared the cost of the reservations of `default`.
             return not event.unused or self.reservations.is_owner(DEFAULT)
-        return type(event) is RulesSwitched  # It can change the shape of a replacement.
+        # These can change the shape of a replacement, and the payer of a draw.
+        return type(event) in (RulesSwitched, Detached)
 
     def _apply_event(self, event: Event) -> None:
         at_ms = self.now_ms
@@ -351,6 +353,8 @@ class Fold:
                 self.allocations.victims.discard(event.allocation_id)
             case Resized():
                 self._resizes.append((at_ms, event))
+            case Detached():
+                self.allocations.detach(event.allocation_id, at_ms)
             case RulesSwitched():
                 migrations = self.allocations.migrations
                 migrations.set_rules(event.version)

@@ -642,7 +642,7 @@ class TimelineResponse(_message.Message):
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
         """The Queued, Prioritized, Withdrawn, Refused, Granted, Resized, Preempting, Spared, Migrating,
-        Stayed, Terminated and Ended events.
+        Stayed, Detached, Terminated and Ended events.
         """
 
     def __init__(

@@ -939,6 +939,7 @@ class Allocation(_message.Message):
     GRANTED_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     ENDS_MS_FIELD_NUMBER: _builtins.int
+    END_IMPOSED_FIELD_NUMBER: _builtins.int
     LEASE_TTL_MS_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
@@ -985,6 +986,10 @@ class Allocation(_message.Message):
     ends_ms: _builtins.int
     """The grant time plus the duration, or 0 if the allocation runs until released.
     A reservation can impose an end on a request without a duration.
+    """
+    end_imposed: _builtins.bool
+    """Whether a reservation imposes `ends_ms`. Such an end can move later or be lifted, and a
+    preemption notice precedes it.
     """
     lease_ttl_ms: _builtins.int
     reservation_id: _builtins.int
@@ -1070,6 +1075,7 @@ class Allocation(_message.Message):
         granted_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
         ends_ms: _builtins.int = ...,
+        end_imposed: _builtins.bool = ...,
         lease_ttl_ms: _builtins.int = ...,
         reservation_id: _builtins.int = ...,
         index: _builtins.int = ...,
@@ -1095,7 +1101,7 @@ class Allocation(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -116,7 +116,7 @@ class Supervisor:
         self._is_in_outage = self._is_riding_out
 
     def _seconds_left(self) -> float:
-        """Return the time until the allocation's known end, which an extension can move."""
+        """Return the time until the allocation's known end, which an extension or a reservation can move."""
         ends_at = self._allocation.ends_at
         if ends_at is None or self._granted_at is None:
             return math.inf
@@ -146,7 +146,8 @@ class Supervisor:
         allocation = self._allocation
         if lost := self._loss:
             return str(lost)
-        if self._notice_s and self._seconds_left() <= self._notice_s:
+        # An imposed end may yet be lifted. If it is not, a preemption notice stops the command.
+        if self._notice_s and self._seconds_left() <= self._notice_s and not allocation.end_imposed:
             return f"allocation {allocation.id} ends at {allocation.ends_at:%H:%M:%S} UTC"
         return ""
 

@@ -265,6 +265,15 @@ class Allocation:
         return to_datetime(self._message.ends_ms)
 
     @property
+    def end_imposed(self) -> bool:
+        """Whether a reservation imposes `ends_at`.
+
+        Such an end can move later or be lifted, which shows after the next lease renewal. If it stays, a
+        preemption notice precedes it.
+        """
+        return self._message.end_imposed
+
+    @property
     def preempt_at(self) -> datetime | None:
         """The earliest known preemption deadline of any member, or None."""
         deadlines = [handle._message.preempt_ms for handle in self.members if handle._loss is None]

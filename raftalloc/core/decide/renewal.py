@@ -24,6 +24,8 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.timeline import capacity_profile
+from raftalloc.core.preemption.imposed_ends import has_reservation_notice
+from raftalloc.core.preemption.notices import build_spared_event
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
@@ -54,6 +56,8 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
             rejection = yield from _extend_original(state, row, new_ends_ms)
         if rejection is not None:
             return rejection
+        if has_reservation_notice(state, row):  # The extension shows that nothing needs its place.
+            yield build_spared_event(state, command.allocation_id)
         ends_ms = new_ends_ms
     expires_ms = 0
     if ttl_ms:

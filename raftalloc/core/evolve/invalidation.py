@@ -28,6 +28,7 @@ from raftalloc.core.scheduler.order.ranking import has_one_rank
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.buckets import UNKNOWN
 from raftalloc.core.state.queue.plans import kind_of
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 # Time
@@ -45,6 +46,7 @@ def on_entry(state: State, previous_ms: int) -> None:
         state.planned_starts.unchecked[request_id] = None
     # The previous entry made this check, but folding its events leaves the flag set.
     state.quotas.needs_overrun_check = False
+    state.reservations.changed_window = None  # Likewise.
     state.reservations.has_sharing_changed = True  # Time decides which requests still fit a window.
     if state.waits.holds:  # A request may have become overdue, and so outrank one.
         _wake_suppliers(state, state.waits.by_supplier)
@@ -59,6 +61,7 @@ def on_resumed(state: State) -> None:
     state.caches.weights_version = -1
     state.caches.unplannable.clear()
     state.quotas.needs_overrun_check = True
+    review_ends(state, 0, FOREVER_MS)
     state.budgets.dirty_rows.update(dict.fromkeys(state.budgets.by_row))
     # The victims of a budget that was deleted have no account left.
     for preemptor in state.allocations.victims:
@@ -299,9 +302,18 @@ def on_moved(state: State) -> None:
 def on_extended(state: State, row: int) -> None:
     """Handle an allocation's new end time."""
     _drop_timelines(state, _suppliers(state, row))
+    if row in state.allocations.imposed:
+        state.caches.unplannable.clear()  # Without its end, it may be awaited.
     if state.rules.budget_commitments and state.has_budgets and not state.is_uncharged(row):
         # An allocation extended beyond one period can commit less of the current one.
         _wake_quota(state, state.allocations.get(row, "quota"))
+
+
+def on_detached(state: State, row: int) -> None:
+    """Handle a draw that becomes an ordinary allocation of another quota."""
+    _drop_timelines(state, _suppliers(state, row))
+    on_shares_changed(state)
+    review_end(state, row)
 
 
 def on_victim_changed(state: State, row: int) -> None:
@@ -339,6 +351,20 @@ def on_booking_changed(
         on_order_changed(state)
         if state.pools.by_tenant:
             _on_pools_charged(state, rows)
+
+
+def review_ends(state: State, from_ms: int, until_ms: int) -> None:
+    """Have `settle` review the imposed ends between two times, and those that are near."""
+    if state.allocations.imposed:
+        earlier = state.reservations.changed_window or (from_ms, until_ms)
+        state.reservations.changed_window = min(from_ms, earlier[0]), max(until_ms, earlier[1])
+
+
+def review_end(state: State, row: int) -> None:
+    """Have `settle` review an allocation's end, if it is imposed."""
+    if row in state.allocations.imposed:
+        ends_ms = state.allocations.get(row, "ends_ms")
+        review_ends(state, ends_ms, ends_ms)
 
 
 # The queue

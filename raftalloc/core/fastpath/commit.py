@@ -284,6 +284,10 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
         is_protected = allocate.column("protected")[grants]
         optional["protected"] = is_protected
         state.allocations.table.columns["protected"][outputs.rows[is_protected != 0]] = 1
+    if state.rules.revocable_ends and state.reservations.any_upcoming():
+        is_imposed = (outputs.ends_ms > 0) & (inputs.duration_ms == 0)
+        optional["end_imposed"] = is_imposed.astype(np.int64)
+        state.allocations.mark_imposed(outputs.rows[is_imposed], is_imposed=True)
     # `advance` has already counted these grants.
     ids = np.arange(state.next_id - count, state.next_id)
     tokens = np.arange(state.token + 1 - count, state.token + 1)

@@ -46,6 +46,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     if state.reservations.at_risk or state.waits.by_id:
         suppliers, in_use = _suppliers(state, rows)
         is_slow |= (watched_rows(state)[suppliers] & in_use).any(axis=1)
+    if state.allocations.imposed:
+        is_slow |= (columns["end_imposed"][rows] != 0) & (columns["ends_ms"][rows] <= state.now_ms)
     if state.delegations.by_id:
         is_slow |= quota_guard.is_prepaid(state, rows)
     if state.kinds.models:

@@ -89,6 +89,7 @@ class Allocation:
     migrate_ms: int = 0
     replaces: int = 0
     labels: tuple[Label, ...] = ()
+    end_imposed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

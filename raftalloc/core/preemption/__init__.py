@@ -21,6 +21,7 @@ Start with `search`, and follow one request down this list:
 Other causes of preemption:
 
     for_reservation  a reservation that was booked over running work
+    imposed_ends     a reservation that work without a duration was granted in front of (`extensions`)
     over_quota       a quota that stays above its limits
     over_budget      an exhausted budget
 

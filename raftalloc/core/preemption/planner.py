@@ -175,7 +175,7 @@ def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
         yield start_ms + option.duration_ms
         return
     yield 0  # No end.
-    if cutoff_ms := state.reservations.earliest_cutoff_ms(start_ms):
+    if cutoff_ms := state.earliest_cutoff_ms(start_ms):
         yield cutoff_ms
 
 

@@ -29,7 +29,7 @@ _INTERNED_COLUMNS = ("agent", "agent_type", "workflow", "principal", "labels")
 _SCALAR_COLUMNS = (
     *LOCATION_COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
     "reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement", "migrate_ms", "replaces",
-    *_INTERNED_COLUMNS,
+    "end_imposed", *_INTERNED_COLUMNS,
 )  # fmt: skip
 """The scalar columns reported to callers."""
 NUMERIC_COLUMNS: Final = (
@@ -55,6 +55,7 @@ RARE_COLUMNS: Final = (
     "migrate_ms",
     "replaces",
     "labels",
+    "end_imposed",
 )
 """Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
@@ -171,6 +172,7 @@ def _build_record(
         migrate_ms=numbers["migrate_ms"],
         replaces=numbers["replaces"],
         labels=decode_labels(lookup_string(numbers["labels"])) if numbers["labels"] else (),
+        end_imposed=bool(numbers["end_imposed"]),
     )
 
 

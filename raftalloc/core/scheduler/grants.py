@@ -53,14 +53,25 @@ def ensure_workload(state: State) -> Generator[Event, None, None]:
 
 
 def build_grant(
-    state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
+    state: State,
+    queued: Queued,
+    placement: Placement,
+    member: int,
+    waited_ms: int,
+    *,
+    is_shared_draw: bool = False,
 ) -> Granted:
-    """Build the `Granted` event for one member. `member` is its 0-based number within the request."""
+    """Build the `Granted` event for one member. `member` is its 0-based number within the request.
+
+    `is_shared_draw` says that the request did not name the reservation in `queued` itself.
+    """
     # A placement has an end of its own if a reservation imposes one. 0 means no end.
     end_ms = placement.end_ms or end_time_ms(state, queued)
     if queued.reservation_id:
         window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
         end_ms = earlier_deadline(end_ms, window_end)
+    # A request that names a reservation asks to end with it.
+    is_imposed = bool(end_ms and not queued.duration_ms and (is_shared_draw or placement.end_ms))
     # A lease expires unless it is renewed, and at the latest when the run ends.
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
     role = role_request(queued, placement.role)
@@ -112,4 +123,6 @@ def build_grant(
         alternative=placement.alternative,
         again=build_requeue_spec(state, queued, waited_ms) if queued.requeue else NO_REQUEUE,
         wish=saved,
+        end_imposed=is_imposed and state.rules.revocable_ends,
+        shared_draw=is_shared_draw and state.rules.revocable_ends,
     )

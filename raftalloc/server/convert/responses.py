@@ -77,6 +77,7 @@ _RARE_FIELDS: Final = {
     "replacement_id": "replacement",
     "migrate_ms": "migrate_ms",
     "replaces_id": "replaces",
+    "end_imposed": "end_imposed",
 }
 """The fields of an Allocation message that are usually unset, with their names in the record."""
 _get_rare_values: Final = attrgetter(*_RARE_FIELDS.values())

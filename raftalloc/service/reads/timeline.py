@@ -24,7 +24,7 @@ SCAN_BYTES_MAX: Final = 2 << 20
 _TYPES: Final = (
     events.Queued, events.Withdrawn, events.Refused, events.Granted, events.Resized,
     events.Preempting, events.Spared, events.Migrating, events.Stayed, events.Terminated,
-    events.Ended, events.Prioritized,
+    events.Ended, events.Prioritized, events.Detached,
 )  # fmt: skip
 _TYPE_IDS: Final = frozenset(EVENTS.type_ids[each] for each in _TYPES)
 

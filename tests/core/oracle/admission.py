@@ -108,7 +108,8 @@ def imposed_ends(world: World, source: Source) -> list[int]:
 
 def distant_starts(world: World) -> list[int]:
     starts = {each.made.start_ms for each in world.reservations.values()}
-    return sorted(at_ms for at_ms in starts if at_ms >= world.now_ms + IMPOSED_END_MIN_MS)
+    from_ms = world.now_ms + max(IMPOSED_END_MIN_MS, world.queue.grace_ms + 1)
+    return sorted(at_ms for at_ms in starts if at_ms >= from_ms)
 
 
 def fits_until(world: World, source: Source, end_ms: int, plans=()) -> bool:
@@ -138,7 +139,8 @@ def _certainly_fits(world: World, source: Source, end_ms: int) -> bool:
 
 
 def check_end_time(world: World, grant: events.Granted, source: Source) -> None:
-    if grant.ends_ms != end_of(world, source):
+    assert grant.end_imposed == (grant.ends_ms != end_of(world, source))
+    if grant.end_imposed:
         assert grant.ends_ms in imposed_ends(world, source)
         assert not _certainly_fits(world, source, 0), "an end was imposed without need"
 

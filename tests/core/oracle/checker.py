@@ -73,6 +73,7 @@ class Oracle:
             self._check_outcome(envelope, outcome, [r for r in applied.events if r.cause == row])
         self._check_timers()
         reservations.check_guarantees(self.world)
+        reservations.check_imposed_ends(self.world)
         self._check_no_pending_request_fits()
 
     def follow(self, entry: Entry, records) -> None:
@@ -102,7 +103,9 @@ class Oracle:
             case events.Renewed():
                 live = world.live[event.allocation_id]
                 assert event.expires_ms >= live.expires_ms, "a renewal shortened a lease"
-                assert event.ends_ms >= live.ends_ms, "a renewal shortened a run"
+                is_lifted = live.has_imposed_end and not event.ends_ms
+                assert is_lifted or event.ends_ms >= live.ends_ms, "a renewal shortened a run"
+                assert envelope is not None or live.has_imposed_end, "a requested end was moved"
                 assert not (event.ends_ms and event.expires_ms > event.ends_ms)
             case events.Resized():
                 migration.check_resize(world, event, envelope)
@@ -258,6 +261,7 @@ class Oracle:
                 assert not 0 < live.preempt_ms <= world.now_ms
                 assert not 0 < live.ends_ms <= world.now_ms
             case events.DURATION_ENDED:
+                assert not live.has_imposed_end, "an imposed end came without a notice"
                 assert 0 < live.ends_ms <= world.now_ms
             case events.PREEMPTED:
                 assert 0 < live.preempt_ms <= world.now_ms

@@ -7,7 +7,7 @@ from raftalloc.core.model.saved_request import NO_REQUEUE
 from tests.core.oracle import admission
 from tests.core.oracle.admission import earliest_backfill_turn
 from tests.core.oracle.quota_spec import forest_of
-from tests.core.oracle.reference import Live, World
+from tests.core.oracle.reference import Live, World, parts
 
 GRANT_FIELDS = ("agent_id", "agent_type", "workflow_id", "principal", "priority", "protected")
 SAVED_FIELDS = ("demand", "gpu_models", "constraints", "policy", "duration_ms", "terms")
@@ -37,6 +37,10 @@ def earliest_turn(world: World, pending):
 def check_victim(world: World, event: events.Preempting) -> None:
     """A victim must be eligible, and get its grace period."""
     live, settings = world.live[event.allocation_id], world.queue
+    reservation = world.reservations.get(event.preemptor)
+    if reservation and live.has_imposed_end and event.deadline_ms >= live.ends_ms:
+        _check_imposed_notice(world, live, event, reservation.made)
+        return
     assert not live.grant.protected
     if event.preemptor < 0:
         world.check_budget_victim(event, settings.grace_ms)
@@ -47,7 +51,7 @@ def check_victim(world: World, event: events.Preempting) -> None:
         assert event.quota in world.chain(live.grant.agent_type)
     else:
         assert settings.preemption == commands.LOWER_PRIORITY
-    if reservation := world.reservations.get(event.preemptor):
+    if reservation:
         assert live.grant.priority < reservation.made.priority
         assert event.deadline_ms in (reservation.made.start_ms, world.now_ms + settings.grace_ms)
     elif event.preemptor and not live.preempt_ms:
@@ -59,6 +63,28 @@ def check_victim(world: World, event: events.Preempting) -> None:
             claims = {wait.claim_id: wait for wait in world.waits.values()}
             preemptor = claims.get(event.preemptor) or world.waiting[event.preemptor].queued
             assert live.grant.priority < preemptor.priority
+
+
+def _check_imposed_notice(
+    world: World, live: Live, event: events.Preempting, made: events.ReservationMade
+) -> None:
+    """The reservation must be about to need something that the allocation would still hold."""
+    grace_end_ms = world.now_ms + world.queue.grace_ms
+    assert world.now_ms < made.end_ms
+    assert made.start_ms <= grace_end_ms
+    assert live.preempt_ms or event.deadline_ms in (made.start_ms, live.ends_ms, grace_end_ms)
+    if live.grant.wish.gang_size or admission.has_quota_rules(world, live.grant.agent_type):
+        return
+    # Others with an imposed end may have been given the spare capacity, so count them all as staying.
+    staying = {
+        allocation_id: replace(other, ends_ms=0) if other.has_imposed_end else other
+        for allocation_id, other in world.live.items()
+    }
+    kept, at_ms = world.variant(live=staying), max(made.start_ms, world.now_ms)
+    spare = [kept.free(row, kind, at_ms) for row, kind, _ in parts(live.grant)]
+    if live.grant.devices:
+        spare += kept.devices_free(live.grant.node_id, at_ms)
+    assert min(spare) < 0, "a notice without need"
 
 
 def _borrows(world: World, quota: str, live: Live) -> bool:

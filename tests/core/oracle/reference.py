@@ -82,6 +82,10 @@ class Live:
         return min((t for t in times if t), default=0)
 
     @property
+    def has_imposed_end(self) -> bool:
+        return self.grant.end_imposed and self.ends_ms > 0
+
+    @property
     def known_end_ms(self) -> int:
         return min((t for t in (self.ends_ms, self.preempt_ms) if t), default=0)
 
@@ -514,6 +518,9 @@ class World(Limits, QueueOrder, NodeLoad):
             case events.Renewed():
                 live = self.live[event.allocation_id]
                 live.expires_ms, live.ends_ms = event.expires_ms, event.ends_ms
+            case events.Detached():
+                live = self.live[event.allocation_id]
+                live.grant = replace(live.grant, reservation_id=0, shared_draw=False)
             case events.Resized():
                 live = self.live[event.allocation_id]
                 live.grant = replace(

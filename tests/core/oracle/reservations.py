@@ -69,6 +69,18 @@ def check_guarantees(world: World) -> None:
             assert cleared.devices_free(made.node_id, at_ms)[int(device)] >= 0, made
 
 
+def check_imposed_ends(world: World) -> None:
+    """An imposed end lies within some reservation's window, unless a notice or a migration fixes it."""
+    bookings = [each.made for each in world.reservations.values()]
+    for allocation_id, live in world.live.items():
+        if live.has_imposed_end and not (live.preempt_ms or world.original_of(live)):
+            is_booked = any(made.start_ms <= live.ends_ms <= made.end_ms for made in bookings)
+            is_extended = live.ends_ms > live.grant.ends_ms  # Its holder may have chosen it.
+            assert is_booked or is_extended or live.grant.replaces, (
+                f"{allocation_id} ends for nothing"
+            )
+
+
 def check_draw(world: World, grant: events.Granted, source: admission.Source) -> None:
     reservation = world.reservations[grant.reservation_id]
     made = reservation.made

@@ -414,6 +414,7 @@ EVENTS: tuple[Event, ...] = (
     CallsBilled("llm", "h", "alice", held=COSTS[0], accrued=COSTS[1]),
     events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
     events.Prioritized(7, commands.CRITICAL, "operator", "a_1", "w"),
+    events.Detached(7, 5, "agent_7", "audit", "n1"),
 )  # fmt: skip
 
 

@@ -56,6 +56,7 @@ EVENT_LABELS = {
     "Aged": "rank changed by ageing",
     "Answered": "result saved for retries",
     "BudgetReached": "budget threshold reached",
+    "Detached": "continues after its reservation",
     "KindDefined": "resource kind added",
     "LeaderTook": "leader began or resumed serving",
     "PastReset": "historical usage reset",

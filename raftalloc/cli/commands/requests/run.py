@@ -224,7 +224,8 @@ class _Runner:
             os.kill(-os.getpgrp() if is_from_terminal else os.getpid(), signal.SIGINT)
 
     async def _run_job(self, client: Client, allocation: Allocation, devices: str) -> int:
-        if allocation.ends_at and allocation.granted_at:  # The quota may have set the duration.
+        # The quota may have set the duration.
+        if allocation.ends_at and allocation.granted_at and not allocation.end_imposed:
             seconds = (allocation.ends_at - allocation.granted_at).total_seconds()
             if seconds <= self._notice_s and not self._request.duration_ms:
                 problem = f"would stop the command at once, because it may run for {seconds:g} s"

@@ -57,6 +57,7 @@ def allocation_table(
 def print_allocation(allocation: types_pb2.Allocation) -> None:
     """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
+    imposed = ", if a reservation needs its resources" if allocation.end_imposed else ""
     rows = [
         (kind, str(allocation.id)),
         ("state", format_state(allocation)),
@@ -73,7 +74,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("wait deadline", output.format_time(allocation.deadline_ms)),
         ("granted", output.format_time(allocation.granted_ms)),
         ("lease until", output.format_time(allocation.expires_ms)),
-        ("ends", output.format_time(allocation.ends_ms)),
+        ("ends", output.format_time(allocation.ends_ms) + imposed),
         ("ended", output.format_time(allocation.ended_ms)),
         ("ended by", allocation.terminated_by),
         ("reason given", allocation.termination_reason),
@@ -110,4 +111,4 @@ def format_placement(allocation: types_pb2.Allocation) -> str:
 
 def describe_imposed_end(end_ms: int) -> str:
     """Describe the end of an allocation that was requested without a duration."""
-    return f"ends at {output.format_time(end_ms)}, when a reservation needs its resources"
+    return f"ends at {output.format_time(end_ms)}, if a reservation needs its resources"

@@ -299,7 +299,14 @@ def _build_replacement(
         requeue_spec = decode_nested(RequeueSpec, state.strings.text(requeue_spec_id))
     if state.rules.gang_identity:  # Only the original's saved request has the gang's ID.
         granted = replace(granted, wish=load_saved_request(state, row))
-    return replace(granted, expires_ms=expires_ms, replaces=replaces, again=requeue_spec)
+    return replace(
+        granted,
+        expires_ms=expires_ms,
+        replaces=replaces,
+        again=requeue_spec,
+        end_imposed=granted.end_imposed or row in state.allocations.imposed,
+        shared_draw=bool(state.allocations.get(row, "shared_draw")),
+    )
 
 
 def _node_id(state: State, row: int) -> str:

@@ -29,6 +29,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.decide.reservations import shared_draws
 from raftalloc.core.decide.reservations.relocation import (
     move_to_smaller_node,
     place_resources,
@@ -111,6 +112,7 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
         yield from _verify_suppliers(state, reservation)
         yield from _preempt(state, reservation)
         yield from _update_wait(state, reservation)
+        yield from shared_draws.give_notice(state, reservation)
     next_ms = _next_check_ms(state, reservation)
     if next_ms != reservation.check_ms:
         yield ReservationChecked(reservation_id, next_ms)
@@ -132,7 +134,7 @@ def _verify_suppliers(state: State, reservation: Reservation) -> Events:
 
 def _next_check_ms(state: State, reservation: Reservation) -> int:
     """Return when victims are due their notice or a retry is due, whichever is first, or 0."""
-    times = [state.notice_ms(reservation)]
+    times = [state.notice_ms(reservation), *state.review_times_ms(reservation)]
     if reservation.event.reservation_id in state.reservations.at_risk:
         times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
     return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)

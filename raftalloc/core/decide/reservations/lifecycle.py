@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
-from raftalloc.core.decide.reservations import guarantees
+from raftalloc.core.decide.reservations import guarantees, shared_draws
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
@@ -232,8 +232,9 @@ def relocate_reservation(state: State, reservation: Reservation) -> Generator[Ev
 def end_reservation(
     state: State, reservation: Reservation, reason: str
 ) -> Generator[Event, None, None]:
-    """End the allocations drawn from a reservation, then the reservation itself."""
+    """Detach or end the allocations drawn from a reservation, then end the reservation itself."""
     booking = reservation.event
+    yield from shared_draws.detach_all(state, [reservation])
     for allocation_id in state.allocations.ids_in_reservation(booking.reservation_id):
         yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
     yield ReservationEnded(booking.reservation_id, reason, booking.agent_id, booking.workflow_id)
@@ -241,12 +242,19 @@ def end_reservation(
 
 def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """End a reservation that has reached its end time. One still at risk counts as `BROKEN`."""
-    is_at_risk = reservation.event.reservation_id in state.reservations.at_risk
-    yield from end_reservation(state, reservation, BROKEN if is_at_risk else COMPLETED)
+    ending = [reservation]
+    if reservation.event.shared_with and state.rules.revocable_ends:
+        # A gang that draws from several nodes continues or ends as a whole.
+        ending = state.reservations.group(reservation.group_id)
+        yield from shared_draws.detach_all(state, ending)
+    for each in ending:
+        is_at_risk = each.event.reservation_id in state.reservations.at_risk
+        yield from end_reservation(state, each, BROKEN if is_at_risk else COMPLETED)
 
 
 def end_group(state: State, group: list[Reservation], reason: str) -> Generator[Event, None, None]:
     """End all nodes of a reservation."""
+    yield from shared_draws.detach_all(state, group)
     for reservation in group:
         yield from end_reservation(state, reservation, reason)
 

@@ -26,6 +26,7 @@ from raftalloc.core.model.audit import CallRecorded
 from raftalloc.core.model.billing import CallsBilled
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events.allocations import (
+    Detached,
     Ended,
     Granted,
     Migrating,
@@ -164,6 +165,7 @@ __all__ = [
     "BudgetReached",
     "BudgetRenewed",
     "DelegationEnded",
+    "Detached",
     "Ended",
     "EntrySkipped",
     "Event",
@@ -319,6 +321,7 @@ Event = (
     | SessionClosed
     | SpendingAdjusted
     | Prioritized
+    | Detached
 )
 
 

@@ -46,6 +46,8 @@ class Granted:
         again: Request to resubmit after preemption, if any.
         wish: Placement requirements saved for later migration or resizing.
         replaces: Allocation that is migrating to this one, or 0.
+        end_imposed: Whether `ends_ms` is a reservation's, and so can move later or be lifted.
+        shared_draw: Whether it draws from a shared reservation without having named it.
     """
 
     allocation_id: int
@@ -71,12 +73,14 @@ class Granted:
     again: RequeueSpec = NO_REQUEUE
     wish: SavedRequest = NO_SAVED_REQUEST
     replaces: int = 0
+    end_imposed: bool = False
+    shared_draw: bool = False
 
 
 @fast_init
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """An allocation's lease was renewed or its duration was extended.
+    """An allocation's lease was renewed, its duration was extended, or its imposed end was moved or lifted.
 
     Attributes:
         allocation_id: The allocation.
@@ -145,6 +149,25 @@ class Stayed:
     """
 
     allocation_id: int
+    agent_id: str
+    workflow_id: str
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Detached:
+    """A draw outlived the shared reservation that it had not named, and is now charged to its own quota.
+
+    Attributes:
+        allocation_id: The allocation, which remains active.
+        reservation_id: The reservation, which is ending.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+    """
+
+    allocation_id: int
+    reservation_id: int
     agent_id: str
     workflow_id: str
     node_id: str

@@ -158,7 +158,7 @@ class ReservationOpened:
 
 @dataclass(frozen=True, slots=True)
 class ReservationEnded:
-    """A reservation ended, after all allocations made from it had ended.
+    """A reservation ended, after all allocations made from it had ended or been detached.
 
     Attributes:
         reservation_id: The reservation.

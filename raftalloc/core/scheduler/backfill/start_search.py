@@ -482,7 +482,7 @@ class _Search:
         """Yield the end of the run. One without a duration may also stop at a reservation."""
         yield start_ms + option.duration_ms if option.duration_ms else 0
         may_be_cut = self._state.rules.imposed_ends and not option.duration_ms
-        if may_be_cut and (cutoff_ms := self._state.reservations.earliest_cutoff_ms(start_ms)):
+        if may_be_cut and (cutoff_ms := self._state.earliest_cutoff_ms(start_ms)):
             yield cutoff_ms
 
     def _place(

@@ -6,7 +6,7 @@ fits. Only reservations impose an end: to planned starts and budgets, the reques
 The possible ends, or *cutoffs*, are the starts of reservations at least `DISTANT_MS` away.
 
 For example, a node is free now and reserved from 14:00. A request without a duration that fits
-nowhere else starts on it, and ends at 14:00.
+nowhere else starts on it, with an end at 14:00. `preemption.imposed_ends` later moves or enforces that.
 
 The caller first tries the guess of `likely_run`. Failing that, it checks that `shortest_run` fits, and
 `longest_run` then finds the latest cutoff that does.
@@ -25,7 +25,6 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.lookahead import booked_horizons
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
-from raftalloc.core.state.reservations.table import DISTANT_MS
 from raftalloc.core.state.root import State
 
 
@@ -43,7 +42,7 @@ def applies(state: State, queued: Queued) -> bool:
         state.rules.imposed_ends
         and not (queued.duration_ms or queued.terms.budget)
         and state.reservations.any_upcoming()
-        and state.reservations.earliest_cutoff_ms(state.now_ms) > 0  # 0 means no cutoff.
+        and state.earliest_cutoff_ms(state.now_ms) > 0  # 0 means no cutoff.
     )
 
 
@@ -51,7 +50,7 @@ def shortest_run(state: State, queued: Queued) -> Queued:
     """Return the request shortened to the earliest cutoff, or unchanged if no end may be imposed."""
     if not applies(state, queued):
         return queued
-    return _shorten(state, queued, state.reservations.earliest_cutoff_ms(state.now_ms))
+    return _shorten(state, queued, state.earliest_cutoff_ms(state.now_ms))
 
 
 def likely_run(
@@ -70,7 +69,7 @@ def likely_run(
     horizons = booked_horizons(state, capacity, demand)
     # A node's horizon is the time until which it stays unbooked. The mask zeroes unsuitable nodes.
     end_ms = int((horizons * feasible_nodes(state, capacity, demand)).max())
-    is_cutoff = state.now_ms + DISTANT_MS <= end_ms < FOREVER_MS
+    is_cutoff = state.earliest_cutoff_ms(state.now_ms) <= end_ms < FOREVER_MS
     return _shorten(state, queued, end_ms) if is_cutoff else None
 
 
@@ -82,7 +81,7 @@ def _shorten(state: State, queued: Queued, end_ms: int) -> Queued:
 
 def longest_run(state: State, shortest: Queued, is_blocked: Callable[[Queued], bool]) -> Queued:
     """Bisect for the latest end, given that `shortest` fits."""
-    cutoffs = state.reservations.cutoffs_ms(state.now_ms)
+    cutoffs = state.cutoffs_ms(state.now_ms)
 
     def run_until(index: int) -> Queued:
         return replace(shortest, duration_ms=cutoffs.item(index) - state.now_ms)

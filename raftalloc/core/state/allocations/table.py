@@ -17,6 +17,8 @@ Snapshots store the column names, so some terse ones remain:
 - `token` is the fencing token, and `index` the log index of the grant.
 - During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
   holds the ID of the other. `migrate_ms` is the original's deadline.
+- `end_imposed` and `shared_draw` are the flags of `Granted`. The first is cleared with the end, and the
+  second with `reservation_id`.
 - `kind_count` is the number of parts. `kinds`, `amounts` and `suppliers` have one position per part.
 
 `table.columns` holds the numpy arrays, for work on many rows. `table.cells` holds memoryviews of the same
@@ -75,6 +77,8 @@ ColumnName = Literal[
     "replacement",
     "migrate_ms",
     "replaces",
+    "end_imposed",
+    "shared_draw",
 ]
 """The table's columns. Snapshots store their names and order, so only append."""
 
@@ -82,7 +86,16 @@ _PART_COLUMNS = ("kinds", "amounts", "suppliers")
 _WIDTHS = {
     name: KINDS_PER_REQUEST_MAX if name in _PART_COLUMNS else 1 for name in get_args(ColumnName)
 }
-_APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
+_APPENDED = (
+    "labels",
+    "again",
+    "wish",
+    "replacement",
+    "migrate_ms",
+    "replaces",
+    "end_imposed",
+    "shared_draw",
+)
 """Optional columns, omitted from snapshots when all zero."""
 # These pick several columns at once from `table.columns` or `table.cells`.
 _DEADLINES = itemgetter("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
@@ -114,6 +127,7 @@ class AllocationTable:
         by_reservation: The rows allocated from each reservation, as an ordered set. Derived by
             `rebuild_indexes`.
         victims: The rows that each preemptor has given notice. Derived.
+        imposed: The rows with `end_imposed`. Derived.
         tombstones: Why recent allocations ended.
     """
 
@@ -124,6 +138,7 @@ class AllocationTable:
         self.deadline_index = DeadlineIndex()
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
+        self.imposed: dict[int, None] = {}
         self.tombstones = Tombstones()
         # Derived: number of allocations with a fixed duration.
         self.timed_count = 0
@@ -193,6 +208,35 @@ class AllocationTable:
         self.table.before_write(rows)
         self.table.columns["expires_ms"][rows] = expires_ms
         self.deadline_index.postpone(rows)
+
+    def set_end(self, row: int, ends_ms: int) -> None:
+        """Change an allocation's end time. 0 lifts an imposed end."""
+        self.timed_count += (ends_ms > 0) - (self.get(row, "ends_ms") > 0)
+        self.set(row, "ends_ms", ends_ms)
+        if not ends_ms and row in self.imposed:
+            self.set(row, "end_imposed", 0)
+            del self.imposed[row]
+
+    def mark_imposed(self, rows: Column, *, is_imposed: bool) -> None:
+        """Set `end_imposed` on rows that the kernel has filled, or clear it on those that it has freed."""
+        self.table.columns["end_imposed"][rows] = is_imposed
+        if is_imposed:
+            self.imposed.update(dict.fromkeys(rows.tolist()))
+        else:
+            for row in rows.tolist():
+                del self.imposed[row]
+
+    def detach(self, row: int) -> None:
+        """Make a draw an ordinary allocation."""
+        self._unlink_draw(row)
+        self.set(row, "reservation_id", 0)
+        self.set(row, "shared_draw", 0)
+
+    def _unlink_draw(self, row: int) -> None:
+        reservation_id = self.get(row, "reservation_id")
+        del self.by_reservation[reservation_id][row]
+        if not self.by_reservation[reservation_id]:
+            del self.by_reservation[reservation_id]
 
     def update_deadline(self, row: int) -> None:
         """Update the deadline index for a new or changed allocation."""
@@ -287,6 +331,8 @@ class AllocationTable:
             self.by_reservation.setdefault(reservation_id, {})[row] = None
         if preemptor := cells["preemptor"][row]:
             self.victims.setdefault(preemptor, {})[row] = None
+        if cells["end_imposed"][row]:
+            self.imposed[row] = None
         self.timed_count += cells["ends_ms"][row] > 0
 
     def unlink(self, row: int) -> None:
@@ -311,11 +357,9 @@ class AllocationTable:
         cells = self.table.cells
         self.tombstones.add_ended(cells["id"][row], reason, at_ms, cells["replacement"][row])
         self.unlink(row)
-        if reservation_id := cells["reservation_id"][row]:
-            reservation_rows = self.by_reservation[reservation_id]
-            del reservation_rows[row]
-            if not reservation_rows:
-                del self.by_reservation[reservation_id]
+        if cells["reservation_id"][row]:
+            self._unlink_draw(row)
+        self.imposed.pop(row, None)
         if cells["preemptor"][row]:
             self.set_victim(row, preemptor=0, preempt_ms=0)
         if cells["replacement"][row]:  # The original is ending, which completes its migration.
@@ -374,6 +418,7 @@ class AllocationTable:
             self.by_reservation.setdefault(self.get(row, "reservation_id"), {})[row] = None
         for row in rows[columns["preemptor"][rows] != 0].tolist():
             self.victims.setdefault(self.get(row, "preemptor"), {})[row] = None
+        self.imposed = dict.fromkeys(rows[columns["end_imposed"][rows] != 0].tolist())
         self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
 
     def _rebuild_supplier_index(self, rows: Column) -> None:

@@ -3,7 +3,7 @@
 A reservation is bound to suppliers and GPUs when it is created. While upcoming it holds nothing,
 but placement rejects grants that would still need that capacity when the window opens. Once open,
 its whole demand is held. Only requests that name the reservation, or whose quota it is shared with,
-can use it. When the window closes, their allocations end and the remainder is freed.
+can use it. When the window closes, their allocations end or are detached, and the rest is freed.
 
 A reservation group has one `Reservation` per node, with consecutive IDs and the same window. A
 single reservation is a group of one. `decide.reservations.guarantees` handles the reservations at
@@ -235,6 +235,8 @@ class Reservations:
         shared: By quota name, the IDs of the open groups that its subtree may draw from. Derived.
         shared_later: Likewise for the upcoming groups.
         has_sharing_changed: Whether pending requests must be offered the open groups again. Derived.
+        changed_window: The first and last time of the imposed ends that are due for a review, which also
+            covers those that are near. None if no review is due. Derived.
     """
 
     def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
@@ -245,6 +247,7 @@ class Reservations:
         self.shared: dict[str, dict[int, None]] = {}
         self.shared_later: dict[str, dict[int, None]] = {}
         self.has_sharing_changed = True
+        self.changed_window: tuple[int, int] | None = None
         self.groups: dict[int, Group] = {}
         self._by_agent: dict[str, dict[int, None]] = {}  # Reservation IDs.
         self._by_template: dict[int, dict[int, None]] = {}  # Group IDs.
@@ -371,19 +374,6 @@ class Reservations:
         work.spend(50 + len(columns.slot) // 20)
         entries = np.flatnonzero(columns.slot == column)
         return self.bookings.select(entries[np.isin(columns.reservation_id[entries], ids)])
-
-    def cutoffs_ms(self, now_ms: int) -> Column:
-        """Return the ends that may be imposed on a request without a duration, earliest first.
-
-        They are the reservation starts that are at least `DISTANT_MS` away.
-        """
-        starts = self.bookings.starts()
-        return starts[starts.searchsorted(now_ms + DISTANT_MS) :]
-
-    def earliest_cutoff_ms(self, now_ms: int) -> int:
-        """Return the first of `cutoffs_ms`, or 0 if there is none."""
-        cutoffs = self.cutoffs_ms(now_ms)
-        return int(cutoffs[0]) if len(cutoffs) else 0
 
     def any_upcoming_on(self, node_id: str) -> bool:
         return node_id in self._upcoming_by_supplier

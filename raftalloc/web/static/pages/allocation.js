@@ -81,7 +81,7 @@ function details(allocation) {
     ["Gives up", fullTime(allocation.deadline_ms)],
     ["Granted", fullTime(allocation.granted_ms)],
     ["Lease expires", !end_reason && fullTime(allocation.expires_ms)],
-    ["Ends", !end_reason && fullTime(allocation.ends_ms)],
+    ["Ends", !end_reason && (allocation.end_imposed ? [fullTime(allocation.ends_ms), ", if a reservation needs its resources"] : fullTime(allocation.ends_ms))],
     ["Preempted", fullTime(allocation.preempt_ms)],
     ["Preempted for", allocationLink(allocation.preemptor_id)],
     ["Replacement", allocationLink(allocation.replacement_id)],

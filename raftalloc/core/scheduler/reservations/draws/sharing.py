@@ -269,4 +269,4 @@ def _grant(
         drawing = replace(queued, reservation_id=reservation_id)
         placement = draw_placement(state, drawing, draw.demand)
         placement = replace(placement, alternative=draw.alternative)
-        yield build_grant(state, drawing, placement, member, waited_ms)
+        yield build_grant(state, drawing, placement, member, waited_ms, is_shared_draw=True)
