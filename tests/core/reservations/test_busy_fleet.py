@@ -140,4 +140,5 @@ def test_a_series_ends_a_service_only_if_its_pool_cannot_grow(max_nodes, ends_ms
     assert harness.values(Granted, "ends_ms") == [ends_ms]
     harness.now_ms = HOUR - STARTUP
     assert harness.scale("p") == (not ends_ms)
+    harness.fire_timers(HOUR - 1)  # The notice must not come late.
     assert can_draw(harness, HOUR, series, cpu=8000)

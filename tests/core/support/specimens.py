@@ -415,6 +415,10 @@ EVENTS: tuple[Event, ...] = (
     events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
     events.Prioritized(7, commands.CRITICAL, "operator", "a_1", "w"),
     events.Detached(7, 5, "agent_7", "audit", "n1"),
+    events.Granted(
+        7, 7, "a_1", "a", "", "local", 2, DEMAND, "n1", SUPPLIERS, DEVICES, 12, 0, 1_800_000_060_000, 0, 9, 0,
+        end_imposed=True, shared_draw=True,
+    ),
 )  # fmt: skip
 
 
