@@ -97,7 +97,7 @@ CATALOG: Final[dict[str, Treatment]] = {
         "reservation",
         "reservation_id",
         creates="ReservationMade ReservationDefined",
-        replaces="ReservationMoved ReservationEnded",
+        replaces="ReservationMoved ReservationChanged ReservationEnded",
         notes="ReservationOpened ReservationAtRisk ReservationTriggered ReservationNotBooked",
     ),
     **_group(

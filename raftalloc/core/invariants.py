@@ -161,6 +161,8 @@ def _check_devices(state: State) -> Iterator[str]:
 
 
 def _is_vacating(state: State, node: int) -> bool:
+    if state.reservations.maintenance_on(state.fleet.ids[node]):
+        return True
     rows = state.allocations.supplier_index.rows(node) if state.reservations.by_id else ()
     return any(state.allocations.get(row, "preempt_ms") for row in rows)
 
@@ -463,7 +465,7 @@ def _check_reservations(state: State) -> Iterator[str]:
     for reservation_id, reservation in state.reservations.by_id.items():
         if all(reservation.event.suppliers) == (reservation_id in state.reservations.at_risk):
             yield f"reservation {reservation_id}: must be at risk exactly when it lacks a supplier"
-        if not reservation.open:
+        if not reservation.open or reservation.event.maintenance:
             continue
         allocated: dict[str, int] = {}
         for allocation_id in state.allocations.ids_in_reservation(reservation_id):

@@ -40,6 +40,7 @@ from raftalloc.core.decide.rejection_events import build_refused_event
 from raftalloc.core.decide.renewal import renew
 from raftalloc.core.decide.reservations import templates
 from raftalloc.core.decide.reservations.lifecycle import cancel_reservation, reserve
+from raftalloc.core.decide.reservations.maintenance import schedule_window
 from raftalloc.core.decide.reservations.named import reserve_named
 from raftalloc.core.decide.resize import resize
 from raftalloc.core.decide.rules_version import switch_rules
@@ -310,6 +311,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return allocations.cancel(state, command, origin)
         case Prioritize():
             return prioritize(state, command, origin)
+        case Drain() if command.duration_ms:
+            return schedule_window(state, command, origin)
         case Reserve() if command.name:
             return reserve_named(state, command, origin)
         case Reserve() if command.cron or command.trigger:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import (
@@ -10,6 +11,7 @@ from raftalloc.api.v1 import (
     fleet_pb2,
 )
 from raftalloc.client.handles import rebalance
+from raftalloc.client.model.drains import build_drain_request
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     check_names,
@@ -19,7 +21,9 @@ from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_limits
 from raftalloc.values.times import (
     Duration,
+    Timestamp,
     to_duration_ms,
+    to_epoch_ms,
 )
 
 if TYPE_CHECKING:
@@ -95,6 +99,44 @@ class FleetMixin(ManagerBase):
         """Stop sending heartbeats. Unless it is static, the node is lost after the timeout."""
         if self._connection is not None:
             await self._connection.thread.call(self._connection.stop_agent())
+
+    async def drain(
+        self,
+        node_id: str,
+        *,
+        deadline: Timestamp | None = None,
+        start_time: Timestamp | None = None,
+        duration: Duration | None = None,
+        in_place: bool = False,
+    ) -> int:
+        """Cordon a node and migrate its allocations, at once or for a maintenance window.
+
+        Args:
+            node_id: ID of the node or provider.
+            deadline: Time at which an immediate drain ends the remaining allocations.
+            start_time: Start of the maintenance window. Defaults to now.
+            duration: Length of the maintenance window, after which the node returns.
+            in_place: Whether to leave the allocations in place instead of migrating them.
+
+        Returns:
+            The ID of the maintenance window, which `terminate` cancels, or 0 without one.
+
+        Raises:
+            Rejected: `UNKNOWN_NODE`, or `WINDOW_PAST` if the window is already over.
+        """
+        now_ms = time.time_ns() // 10**6
+
+        def to_ms(value: Timestamp | None, field: str) -> int:
+            return 0 if value is None else to_epoch_ms(value, field=field, now_ms=now_ms)
+
+        request = build_drain_request(
+            check_name(node_id, field="node_id"),
+            deadline_ms=to_ms(deadline, "deadline"),
+            start_ms=to_ms(start_time, "start_time"),
+            duration=duration,
+            in_place=in_place,
+        )
+        return (await self.client.fleet.drain(request)).reservation_id
 
     async def migrate(
         self, allocation_id: int, *, to: str = "", deadline: Duration = 300

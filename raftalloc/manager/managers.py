@@ -239,6 +239,7 @@ class SyncResourceManager:
     get_prices = _blocking(ResourceManager.get_prices)
     explain = _blocking(ResourceManager.explain)
     what_if = _blocking(ResourceManager.what_if)
+    drain = _blocking(ResourceManager.drain)
     migrate = _blocking(ResourceManager.migrate)
     terminate = _blocking(ResourceManager.terminate)
     rebalance = _blocking(ResourceManager.rebalance)

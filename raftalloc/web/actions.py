@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, reservations_pb2, throttle_pb2
+from raftalloc.client.model.drains import build_drain_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.system import SystemClock
-from raftalloc.values.times import to_duration_ms
+from raftalloc.values.times import to_duration_ms, to_epoch_ms
 from raftalloc.web import quota_editor
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.queries import rpc
@@ -19,12 +20,19 @@ if TYPE_CHECKING:
 
 
 async def _drain(client: Client, arguments: Arguments) -> fleet_pb2.NodeChangeResponse:
-    duration_ms = to_duration_ms(take_text(arguments, "deadline").strip() or None, field="deadline")
-    request = parse_message(arguments, fleet_pb2.DrainRequest)
-    if duration_ms:
-        # An idle cluster's clock lags behind the wall clock.
-        now_ms = max((await client.admin.status()).clock_ms, SystemClock().wall_ms())
-        request.deadline_ms = now_ms + duration_ms
+    within_ms = to_duration_ms(take_text(arguments, "deadline").strip() or None, field="deadline")
+    start = take_text(arguments, "start").strip()
+    duration = take_text(arguments, "duration").strip() or None
+    given = parse_message(arguments, fleet_pb2.DrainRequest)
+    # An idle cluster's clock lags behind the wall clock.
+    now_ms = max((await client.admin.status()).clock_ms, SystemClock().wall_ms())
+    request = build_drain_request(
+        given.node_id,
+        deadline_ms=now_ms + within_ms if within_ms else given.deadline_ms,
+        start_ms=to_epoch_ms(start, field="start", now_ms=now_ms) if start else 0,
+        duration=duration,
+        in_place=given.in_place,
+    )
     return await client.fleet.drain(request)
 
 

@@ -357,6 +357,14 @@ async def drain(world, rng):
     )
 
 
+@operation(fast_path=False)
+async def maintenance(world, rng):
+    start_ms = await world.now_ms() + rng.choice((0, 300))
+    await world.client.fleet.drain(
+        fleet_pb2.DrainRequest(node_id=rng.choice(NODES), start_ms=start_ms, duration_ms=500)
+    )
+
+
 @operation(emits="NodeRemoved")
 async def remove_node(world, rng):
     await world.client.fleet.remove_node(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar, get_args
 
+from raftalloc.core.decide.reservations import templates
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import (
     access,
@@ -26,6 +27,7 @@ from raftalloc.core.model import (
 from raftalloc.core.model import commands as c
 from raftalloc.core.model import placement_spec as placement
 from raftalloc.core.model.billing import NO_READING, MeterReading
+from raftalloc.core.model.events import ReservationDefined
 from raftalloc.core.model.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.quantities import NODE, Vector
 from raftalloc.core.model.quota_spec import (
@@ -388,7 +390,29 @@ class Workload:
         request_id = self.any_id(owners)
         return c.RenewWait(request_id, owners.get(request_id, "a_1"))
 
+    def drain(self) -> c.Drain:
+        at_ms = self.pick(0, self.now_ms + self.period_or_zero())
+        drain = c.Drain(self.node_id(), at_ms, self.pick(True, False))
+        if self.state.rules.flexible_bookings and self.pick(True, False):
+            start_ms = at_ms and at_ms + self.pick(0, 0, 900_000)
+            return replace(drain, deadline_ms=0, start_ms=start_ms, duration_ms=self.period())
+        return drain
+
+    def _resize_reservation(self, defined: ReservationDefined) -> c.Reserve:
+        """Define a named reservation again, with another size or end."""
+        same = templates.to_command(defined)
+        return replace(
+            same,
+            demand=self.pick(same.demand, same.demand and self.demand()),
+            nodes=self.pick(same.nodes, 1, 2) if "cpu" in dict(same.demand) else same.nodes,
+            duration_ms=self.pick(same.duration_ms, self.period(), 2 * same.duration_ms),
+        )
+
     def reserve(self) -> c.Reserve:
+        definitions = (each.event for each in self.state.templates.by_id.values())
+        named = [each for each in definitions if each.name and not (each.cron or each.trigger)]
+        if named and self.state.rules.flexible_bookings and self.pick(True, False):
+            return self._resize_reservation(self.rng.choice(named))
         booking = c.Reserve(
             *self.owner(),
             self.demand(),
@@ -750,12 +774,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     c.MergeNode: (6, Workload.merge_node),
     c.Cordon: (2, lambda w: c.Cordon(w.node_id())),
     c.Uncordon: (14, Workload.uncordon),
-    c.Drain: (
-        4,
-        lambda w: c.Drain(
-            w.node_id(), w.pick(0, w.now_ms + w.period_or_zero()), w.pick(True, False)
-        ),
-    ),
+    c.Drain: (5, Workload.drain),
     c.RemoveNode: (1, lambda w: c.RemoveNode(w.node_id(), w.pick(True, False))),
     c.MarkLost: (2, lambda w: c.MarkLost(w.node_id())),
     c.MarkReturned: (6, lambda w: c.MarkReturned(w.node_id())),

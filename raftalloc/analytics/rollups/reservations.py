@@ -14,6 +14,7 @@ from raftalloc.analytics.rollups.labels import Labels, supply_labels
 from raftalloc.analytics.rollups.measures import HEIRS, MEASURES, PATH, SHAPE
 from raftalloc.core.model.events import (
     ReservationAtRisk,
+    ReservationChanged,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
@@ -22,7 +23,12 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import Vector
 
 ReservationEvent = (
-    ReservationMade | ReservationMoved | ReservationOpened | ReservationEnded | ReservationAtRisk
+    ReservationMade
+    | ReservationMoved
+    | ReservationOpened
+    | ReservationEnded
+    | ReservationAtRisk
+    | ReservationChanged
 )
 
 
@@ -57,6 +63,8 @@ class Reservations:
 
     def add(self, at_ms: int, change: ReservationEvent | Draw) -> None:
         if isinstance(change, ReservationMade):
+            if change.maintenance:
+                return  # Its node counts as out of service instead.
             owner = self._labels.owner(change.agent_type, change.agent_id, change.workflow_id)
             self.bookings[change.reservation_id] = _Booking(
                 change.agent_type, owner, dict(change.demand), change.suppliers, change.end_ms
@@ -144,6 +152,10 @@ def _apply(booking: _Booking, change: ReservationEvent | Draw) -> None:
         case ReservationMoved():
             booking.suppliers = change.suppliers
             booking.undrawn = dict(change.reduce(booking.undrawn.items()))
+        case ReservationChanged():
+            booking.suppliers = change.suppliers
+            booking.undrawn = change.undrawn(booking.undrawn)
+            booking.end_ms = change.end_ms
         case ReservationAtRisk():
             lost = change.node_id
             booking.suppliers = tuple("" if each == lost else each for each in booking.suppliers)

@@ -2334,7 +2334,8 @@ class Blocker(_message.Message):
     code: _builtins.str
     """The reason code, such as QUOTA_EXCEEDED, NO_CAPACITY, NO_DEVICE, NO_PROVIDER, CONSTRAINTS,
     NO_ATTRIBUTE or NODE_STATE. NODE_NOT_READY names a lost, cordoned or draining node or provider
-    that the request needs, with its condition in `rule`. POOL_NOT_GROWING names an elastic pool,
+    that the request needs, with its condition in `rule`. MAINTENANCE names one whose maintenance
+    would begin before the request ends. POOL_NOT_GROWING names an elastic pool,
     with `backoff`, `maximum` or `template` in `rule`. OVERTAKEN counts in `asked` the running
     allocations that went before a pending request, with `overdue`, `priority`, `share` or
     `backfill` in `rule`.

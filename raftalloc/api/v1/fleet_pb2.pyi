@@ -234,6 +234,7 @@ class Node(_message.Message):
     DISCOVERED_FIELD_NUMBER: _builtins.int
     OVERRIDES_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     provider: _builtins.bool
     """Whether this is a cluster-wide provider, which supplies `db_connections`, `query_capacity`,
@@ -295,6 +296,10 @@ class Node(_message.Message):
     def overrides(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys that override or extend `discovered`, in the form that `NodeMerge.unset` takes."""
 
+    @_builtins.property
+    def maintenance(self) -> _containers.RepeatedCompositeFieldContainer[Global___MaintenanceWindow]:
+        """The open and upcoming maintenance windows, by start time."""
+
     def __init__(
         self,
         *,
@@ -317,14 +322,43 @@ class Node(_message.Message):
         discovered: Global___NodeValues | None = ...,
         overrides: _abc.Iterable[_builtins.str] | None = ...,
         moved: _builtins.bool = ...,
+        maintenance: _abc.Iterable[Global___MaintenanceWindow] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["discovered", b"discovered"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "discovered", b"discovered", "drain_deadline_ms", b"drain_deadline_ms", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "moved", b"moved", "node_id", b"node_id", "overrides", b"overrides", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "throttled", b"throttled", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "discovered", b"discovered", "drain_deadline_ms", b"drain_deadline_ms", "maintenance", b"maintenance", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "moved", b"moved", "node_id", b"node_id", "overrides", b"overrides", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "throttled", b"throttled", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class MaintenanceWindow(_message.Message):
+    """A time for which a node is out of service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESERVATION_ID_FIELD_NUMBER: _builtins.int
+    START_MS_FIELD_NUMBER: _builtins.int
+    END_MS_FIELD_NUMBER: _builtins.int
+    reservation_id: _builtins.int
+    """The reservation that holds the node."""
+    start_ms: _builtins.int
+    end_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        reservation_id: _builtins.int = ...,
+        start_ms: _builtins.int = ...,
+        end_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "reservation_id", b"reservation_id", "start_ms", b"start_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MaintenanceWindow: _TypeAlias = MaintenanceWindow  # noqa: Y015
 
 @_typing.final
 class Device(_message.Message):
@@ -965,11 +999,19 @@ class DrainRequest(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
     IN_PLACE_FIELD_NUMBER: _builtins.int
+    START_MS_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     deadline_ms: _builtins.int
     """The drain deadline as a timestamp (not a duration), or 0 for none."""
     in_place: _builtins.bool
     """Whether to skip migration and only wait for the holders to release their allocations."""
+    start_ms: _builtins.int
+    """The start of a maintenance window. Defaults to now. Requires rules version 5."""
+    duration_ms: _builtins.int
+    """The length of a maintenance window, which replaces any that it overlaps. Requires rules
+    version 5.
+    """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -981,10 +1023,12 @@ class DrainRequest(_message.Message):
         deadline_ms: _builtins.int = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
         in_place: _builtins.bool = ...,
+        start_ms: _builtins.int = ...,
+        duration_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "idempotency", b"idempotency", "in_place", b"in_place", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "duration_ms", b"duration_ms", "idempotency", b"idempotency", "in_place", b"in_place", "node_id", b"node_id", "start_ms", b"start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1026,6 +1070,7 @@ class NodeChangeResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     MOVING_COUNT_FIELD_NUMBER: _builtins.int
     STAYING_COUNT_FIELD_NUMBER: _builtins.int
+    RESERVATION_ID_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     moving_count: _builtins.int
@@ -1034,16 +1079,19 @@ class NodeChangeResponse(_message.Message):
     """
     staying_count: _builtins.int
     """For Drain, the number of allocations on the node that have no replacement."""
+    reservation_id: _builtins.int
+    """For Drain with a duration, the ID of the maintenance window."""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         moving_count: _builtins.int = ...,
         staying_count: _builtins.int = ...,
+        reservation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "moving_count", b"moving_count", "staying_count", b"staying_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "moving_count", b"moving_count", "reservation_id", b"reservation_id", "staying_count", b"staying_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,7 +110,7 @@ class FleetServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Uncordon(self, request, context):
-        """Resumes grants on a node and ends any drain.
+        """Resumes grants on a node, and ends any drain or open maintenance window.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,6 +124,10 @@ class FleetServicer(object):
 
         Allocations that did not fit are retried after 30 seconds. The interval doubles after each
         attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
+
+        With `duration_ms`, it books a maintenance window instead. Until then, the node takes work that
+        ends in time. Remaining allocations migrate five minutes before the start, or are preempted.
+        The node is cordoned during the window. Reservations.Cancel cancels it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ class FleetStub:
     Cordon: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.CordonRequest, _fleet_pb2.NodeChangeResponse]
     """Stops new grants on a node. Existing allocations are unaffected."""
     Uncordon: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.UncordonRequest, _fleet_pb2.NodeChangeResponse]
-    """Resumes grants on a node and ends any drain."""
+    """Resumes grants on a node, and ends any drain or open maintenance window."""
     Drain: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.DrainRequest, _fleet_pb2.NodeChangeResponse]
     """Cordons a node and migrates its allocations elsewhere. Allocations that fit on another node are
     migrated as by Allocator.Migrate, with the drain's deadline. Those remaining at the deadline
@@ -58,6 +58,10 @@ class FleetStub:
 
     Allocations that did not fit are retried after 30 seconds. The interval doubles after each
     attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
+
+    With `duration_ms`, it books a maintenance window instead. Until then, the node takes work that
+    ends in time. Remaining allocations migrate five minutes before the start, or are preempted.
+    The node is cordoned during the window. Reservations.Cancel cancels it.
     """
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.RemoveNodeRequest, _fleet_pb2.NodeChangeResponse]
     """Removes a node or provider from the fleet.
@@ -90,7 +94,7 @@ class FleetAsyncStub(FleetStub):
     Cordon: _aio.UnaryUnaryMultiCallable[_fleet_pb2.CordonRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
     """Stops new grants on a node. Existing allocations are unaffected."""
     Uncordon: _aio.UnaryUnaryMultiCallable[_fleet_pb2.UncordonRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
-    """Resumes grants on a node and ends any drain."""
+    """Resumes grants on a node, and ends any drain or open maintenance window."""
     Drain: _aio.UnaryUnaryMultiCallable[_fleet_pb2.DrainRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
     """Cordons a node and migrates its allocations elsewhere. Allocations that fit on another node are
     migrated as by Allocator.Migrate, with the drain's deadline. Those remaining at the deadline
@@ -99,6 +103,10 @@ class FleetAsyncStub(FleetStub):
 
     Allocations that did not fit are retried after 30 seconds. The interval doubles after each
     attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
+
+    With `duration_ms`, it books a maintenance window instead. Until then, the node takes work that
+    ends in time. Remaining allocations migrate five minutes before the start, or are preempted.
+    The node is cordoned during the window. Reservations.Cancel cancels it.
     """
     RemoveNode: _aio.UnaryUnaryMultiCallable[_fleet_pb2.RemoveNodeRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
     """Removes a node or provider from the fleet.
@@ -152,7 +160,7 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
         request: _fleet_pb2.UncordonRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.NodeChangeResponse, _abc.Awaitable[_fleet_pb2.NodeChangeResponse]]:
-        """Resumes grants on a node and ends any drain."""
+        """Resumes grants on a node, and ends any drain or open maintenance window."""
 
     @_abc_1.abstractmethod
     def Drain(
@@ -167,6 +175,10 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
 
         Allocations that did not fit are retried after 30 seconds. The interval doubles after each
         attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
+
+        With `duration_ms`, it books a maintenance window instead. Until then, the node takes work that
+        ends in time. Remaining allocations migrate five minutes before the start, or are preempted.
+        The node is cordoned during the window. Reservations.Cancel cancels it.
         """
 
     @_abc_1.abstractmethod

@@ -155,6 +155,7 @@ class Reservation(_message.Message):
     TEMPLATE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     DEFINITION_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     state: Global___Reservation.State.ValueType
     agent_id: _builtins.str
@@ -172,8 +173,8 @@ class Reservation(_message.Message):
     """The log index of the booking."""
     risk_reason: _builtins.str
     """Set while it is at risk, that is, it lacks a node or provider and is being retried: NODE_LOST,
-    DRAINED, NODE_REMOVED, NODE_CHANGED, OVERBOOKED, AWAITING_CAPACITY if it is tentative, or
-    AWAITING_NODE from its elastic pool.
+    DRAINED, MAINTENANCE, NODE_REMOVED, NODE_CHANGED, OVERBOOKED, AWAITING_CAPACITY if it is
+    tentative, or AWAITING_NODE from its elastic pool. MAINTENANCE is also set ahead of that window.
     """
     risk_node_id: _builtins.str
     """While it is at risk, the node or provider that could no longer serve it."""
@@ -183,6 +184,8 @@ class Reservation(_message.Message):
     """The recurring or conditional reservation that booked it, or 0. That ID also stands for it."""
     name: _builtins.str
     """The name, if it has one. The occurrences of a named series have none."""
+    maintenance: _builtins.bool
+    """Whether it is a maintenance window, booked by Fleet.Drain. Nothing can draw from it."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts by kind, in canonical units: the total of all nodes once booked, otherwise per node."""
@@ -242,10 +245,11 @@ class Reservation(_message.Message):
         template: Global___ReservationTemplate | None = ...,
         name: _builtins.str = ...,
         definition: Global___ReserveRequest | None = ...,
+        maintenance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "maintenance", b"maintenance", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -719,7 +719,7 @@ class FleetService(Service):
         *,
         timeout: float | None = None,
     ) -> fleet_pb2.NodeChangeResponse:
-        """Resumes grants on a node and ends any drain."""
+        """Resumes grants on a node, and ends any drain or open maintenance window."""
         return await self._caller.write(
             self._method("Uncordon"),
             request,
@@ -740,6 +740,10 @@ class FleetService(Service):
 
         Allocations that did not fit are retried after 30 seconds. The interval doubles after each
         attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
+
+        With `duration_ms`, it books a maintenance window instead. Until then, the node takes work that
+        ends in time. Remaining allocations migrate five minutes before the start, or are preempted.
+        The node is cordoned during the window. Reservations.Cancel cancels it.
         """
         return await self._caller.write(
             self._method("Drain"),

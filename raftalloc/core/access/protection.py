@@ -93,7 +93,8 @@ def _booked_windows(
     yield from state.access.protected_time.get(principal, ())
     for group in work.counted(state.reservations.groups.values(), 1):
         event = group.first.event
-        if event.principal == principal and event.end_ms and event.template_id != replaced_id:
+        is_own = event.principal == principal and not event.maintenance
+        if is_own and event.end_ms and event.template_id != replaced_id:
             yield event.start_ms, event.end_ms
 
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.decide.kinds import define_kinds
 from raftalloc.core.decide.migration.drains import start_drain
+from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
 from raftalloc.core.model import node_layers, rejections
@@ -32,6 +33,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
+    CANCELLED,
     CORDONED,
     DRAINING,
     LOST,
@@ -113,6 +115,7 @@ def _register(state: State, node: NodeRegistered) -> Decision:
     elif row in state.fleet.lost_ms:
         yield NodeContactChanged(node.node_id, lost=False)
     if existing is not None and existing != event:
+        yield from maintenance.follow_capacity(state, node.node_id)
         yield from check_supplier(state, node.node_id)
     return Outcome(DONE)
 
@@ -194,6 +197,9 @@ def change_node_state(
         case Cordon():
             yield from _set_state(state, row, CORDONED)
         case Uncordon():
+            for window in state.reservations.maintenance_on(command.node_id):
+                if window.open:
+                    yield from maintenance.end_window(state, window, CANCELLED)
             # It may have been lost meanwhile.
             yield from _set_state(state, row, LOST if row in state.fleet.lost_ms else READY)
         case Drain():
@@ -237,13 +243,17 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
     ids = state.allocations.ids_on_supplier(row)
-    reservations = state.reservations.on_supplier(command.node_id)
+    booked = state.reservations.on_supplier(command.node_id)
+    reservations = [each for each in booked if not each.event.maintenance]
     if (ids or reservations) and not command.force:
         numbers = (("allocations", len(ids)), ("reservations", len(reservations)))
         return Rejection(rejections.NODE_IN_USE, "node_id", command.node_id, numbers)
     # Drain first so that reservations cannot be placed on this row again.
     yield NodeStateChanged(command.node_id, DRAINING)
-    for allocation_id in ids:
+    for window in state.reservations.maintenance_on(command.node_id):
+        yield from maintenance.end_window(state, window, CANCELLED)
+    # Ending a window can end a migration's replacement, so list the allocations again.
+    for allocation_id in state.allocations.ids_on_supplier(row):
         yield build_ended_event(state, state.allocations.row(allocation_id), NODE_REMOVED)
     # A reservation that cannot move stays at risk with this rule, and ends as broken without it.
     if state.rules.guaranteed_reservations:

@@ -51,7 +51,7 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
         return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
     if command.extension_ms and ends_ms:  # Without an end, there is nothing to extend.
         new_ends_ms = ends_ms + command.extension_ms
-        rejection = _check_extension(state, row, ends_ms, new_ends_ms)
+        rejection = check_extension(state, row, ends_ms, new_ends_ms)
         if rejection is None and state.is_uncharged(row):  # It is a migration's replacement.
             rejection = yield from _extend_original(state, row, new_ends_ms)
         if rejection is not None:
@@ -81,13 +81,13 @@ def _extend_original(
     ends_ms = state.allocations.get(row, "ends_ms")
     if not 0 < ends_ms < new_ends_ms:
         return None  # The original lasts long enough already.
-    rejection = _check_extension(state, row, ends_ms, new_ends_ms)
+    rejection = check_extension(state, row, ends_ms, new_ends_ms)
     if rejection is None:
         yield Renewed(original_id, state.allocations.get(row, "expires_ms"), new_ends_ms)
     return rejection
 
 
-def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
+def check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
     """Check an extension against the maximum duration, budgets, its reservation and future bookings."""
     if rejection := durations.check_extension(state, row, new_ends_ms):
         return rejection

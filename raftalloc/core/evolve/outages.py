@@ -122,7 +122,7 @@ def _extend_node_and_quota_deadlines(state: State, gap_ms: int) -> None:
     fleet = state.fleet
     quotas = state.quotas
     for row, deadline_ms in work.counted(enumerate(fleet.deadlines_ms), 1):
-        if deadline_ms:
+        if deadline_ms and not fleet.returns_ms(row):  # A maintenance window keeps its times.
             fleet.deadlines_ms[row] += gap_ms
             state.deadlines.push(deadline_ms + gap_ms, TimerType.DRAIN, fleet.ids[row])
     for row, lost_ms in work.counted(fleet.lost_ms.items(), 1):

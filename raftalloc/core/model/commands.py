@@ -326,11 +326,15 @@ class Drain:
     """Cordon a node and end its remaining allocations at `deadline_ms` (0 means never).
 
     If `moves` is set, allocations that fit elsewhere start migrating immediately.
+
+    With `duration_ms`, it books a maintenance window from `start_ms` (0 means now) instead.
     """
 
     node_id: str
     deadline_ms: int = 0
     moves: bool = False
+    start_ms: int = 0
+    duration_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,7 +157,8 @@ class Node:
     """A node or provider.
 
     `devices` has (model, used units) per GPU. `measured` is the reported utilization per kind, in
-    thousandths. `throttled` has the exceeded threshold per kind, in percent.
+    thousandths. `throttled` has the exceeded threshold per kind, in percent. `maintenance` has the ID,
+    start and end of each window.
     """
 
     node_id: str
@@ -180,6 +181,7 @@ class Node:
     overrides: tuple[str, ...] = ()
     moved: bool = False
     busy_devices: tuple[int, ...] = ()
+    maintenance: tuple[tuple[int, int, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,6 +300,7 @@ class Reservation:
     idle_ms: int = 0
     template_id: int = 0
     nodes: tuple[Reservation, ...] = ()
+    maintenance: bool = False
 
 
 @dataclass(frozen=True, slots=True)

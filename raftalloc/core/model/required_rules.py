@@ -113,6 +113,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
     },
     RULES_5: {
         commands.ApplyQuotas: ("nodes.allowance.default_duration_ms", "nodes.allowance.max_duration_ms"),
+        commands.Drain: ("start_ms", "duration_ms"),
     },
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""

@@ -19,7 +19,8 @@ class SavedRequest:
     """The placement requirements of a granted demand. Most allocations have none.
 
     `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
-    chosen. From rules version 2, a gang member also records its gang's request ID and size.
+    chosen. From rules version 2, a gang member also records its gang's request ID and size. From
+    version 5, a draw records the end that its duration gives, which a change of its window cannot pass.
     """
 
     gpu_models: tuple[str, ...] = ()
@@ -28,6 +29,7 @@ class SavedRequest:
     terms: PlacementSpec = NO_PLACEMENT_SPEC
     gang_id: int = 0
     gang_size: int = 0
+    end_ms: int = 0
 
     @property
     def gang_min(self) -> int:

@@ -119,6 +119,17 @@ class FreeCapacity:
             view.device_free[row, devices] = np.minimum(view.device_free[row, devices], 0)
         return view
 
+    def of_slot(self, row: int, slot: int) -> int:
+        """Return a row's free amount of one `Booking.slot`: a kind column, or `~number` for a GPU."""
+        return int(self.free[row, slot] if slot >= 0 else self.device_free[row, ~slot])
+
+    def add_to_slot(self, row: int, slot: int, amount: int) -> None:
+        """Change one free amount, without the scores. Call this only on a copy."""
+        if slot >= 0:
+            self.free[row, slot] += amount
+        else:
+            self.device_free[row, ~slot] += amount
+
     def take(self, demand: Demand, placement: Placement) -> None:
         """Subtract a placement. Call this only on a copy."""
         for column, amount in demand.supplied_parts:

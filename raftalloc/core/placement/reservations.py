@@ -27,7 +27,7 @@ from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
 from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.fleet.matrix import weighted_score
-from raftalloc.core.state.reservations.bookings import BookingColumns
+from raftalloc.core.state.reservations.bookings import NO_QUOTA, BookingColumns
 from raftalloc.core.state.root import State
 
 
@@ -109,6 +109,14 @@ def cordoned_nodes(state: State, demand: Demand) -> Mask:
     mask = matching_nodes(state, demand) & ~fleet.is_ready
     for row in work.counted(np.flatnonzero(mask).tolist(), 1):
         mask[row] = fleet.states[row] == CORDONED and not fleet.is_lost(row)
+    return mask
+
+
+def returning_nodes(state: State, demand: Demand) -> Mask:
+    """Return a `(rows,)` mask of the nodes that will be eligible once their maintenance ends."""
+    mask = cordoned_nodes(state, demand)
+    for row in work.counted(np.flatnonzero(mask).tolist(), 1):
+        mask[row] = state.fleet.returns_ms(row) > 0
     return mask
 
 
@@ -201,6 +209,7 @@ def charged_at(
     # reservation's start is stored as 0.
     is_open = booked.start_ms == 0
     closed = is_open & (booked.end_ms <= at_ms) & (booked.slot == column)
+    closed &= booked.quota != NO_QUOTA
     np.add.at(freed, booked.quota[closed], booked.amount[closed])
     inside = [row for row in np.flatnonzero(freed).tolist() if state.quotas.in_subtree(row, quota)]
     return state.quotas.charged(quota, column) - int(freed[inside].sum())

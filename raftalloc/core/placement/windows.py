@@ -37,7 +37,7 @@ from raftalloc.core.placement.timeline import (
     releases_of,
 )
 from raftalloc.core.state.quotas.tree import NO_LIMIT
-from raftalloc.core.state.reservations.bookings import FOREVER_MS, accumulate
+from raftalloc.core.state.reservations.bookings import FOREVER_MS, NO_QUOTA, accumulate
 from raftalloc.core.state.root import State
 
 
@@ -122,7 +122,7 @@ def _future_changes(state: State, ends: Column, quotas: Mask | None = None) -> C
     is_counted = booked.amount > 0  # Unused entries are all zero.
     if quotas is not None:
         rows = rows[quotas[state.allocations.table.columns["quota"][rows]]]
-        is_counted &= quotas[booked.quota]
+        is_counted &= quotas[booked.quota] & (booked.quota != NO_QUOTA)
     bookings = state.reservations.bookings.select(np.flatnonzero(is_counted))
     return join_changes(releases_of(state, rows, ends[rows]), booking_changes(bookings))
 

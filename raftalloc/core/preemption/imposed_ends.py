@@ -22,6 +22,7 @@ from raftalloc.core.model.events import Event, Renewed
 from raftalloc.core.preemption.eligibility import Gang, Gangs, column, in_victim_order
 from raftalloc.core.preemption.extensions import UNLIMITED, ExtensionTrial, Limit
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.scheduler.capacity_waits.replacements import load_saved_request
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
@@ -88,13 +89,19 @@ def _find_limits(state: State, rows: Column) -> dict[int, Limit]:
     return limits
 
 
+def own_end_ms(state: State, row: int) -> int:
+    """Return the end that a draw's duration gives, or `FOREVER_MS`."""
+    return load_saved_request(state, row).end_ms or FOREVER_MS
+
+
 def _ceiling_ms(state: State, row: int, limits: dict[int, Limit]) -> int:
     """Return the latest end that an allocation may get, reservations in its way aside."""
     get = state.allocations.get
-    ceiling_ms = FOREVER_MS
+    # Only a shared draw whose window was shortened has an end of its own.
+    ceiling_ms = own_end_ms(state, row)
     if reservation := state.reservations.by_id.get(get(row, "reservation_id")):
         may_outlive = get(row, "shared_draw") and get(row, "ends_ms") >= reservation.until_ms
-        ceiling_ms = FOREVER_MS if may_outlive else reservation.until_ms
+        ceiling_ms = ceiling_ms if may_outlive else min(ceiling_ms, reservation.until_ms)
     if get(row, "replaces"):  # Its original bears the charge, so it must not outlast that.
         original = state.allocations.row(get(row, "replaces"))
         original_ms = get(original, "ends_ms") or FOREVER_MS

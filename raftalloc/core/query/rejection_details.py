@@ -67,7 +67,8 @@ def _with_earliest_start(
     state: State, command: Reserve, principal: str, rejection: Rejection
 ) -> Rejection:
     planner = build_planner(state, command, principal)
-    if command.earliest or isinstance(planner, Rejection):
+    # A reservation in use cannot take another window.
+    if command.earliest or rejection.field == "name" or isinstance(planner, Rejection):
         return rejection
     plan = planner.earliest(max(command.start_ms, state.now_ms))
     if isinstance(plan, Rejection):

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from raftalloc.core import work
-from raftalloc.core.model.events import AWAITING_NODE, ReservationDefined
+from raftalloc.core.model.events import AWAITING_NODE, MAINTENANCE, ReservationDefined
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Reservation
 from raftalloc.core.state.reservations import table as stored
@@ -114,7 +114,7 @@ def _total(vectors: Iterable[Vector]) -> Vector:
 def _one_node(state: State, found: stored.Reservation) -> Reservation:
     work.spend(15)
     event = found.event
-    risk = state.reservations.at_risk.get(event.reservation_id)
+    risk_reason, risk_node_id = _find_risk(state, found)
     remaining: Vector = tuple(sorted(pair for pair in found.remaining.items() if pair[1]))
     return Reservation(
         reservation_id=event.reservation_id,
@@ -132,10 +132,23 @@ def _one_node(state: State, found: stored.Reservation) -> Reservation:
         start_ms=event.start_ms,
         end_ms=event.end_ms,
         index=found.index,
-        risk_reason=risk.reason if risk else "",
-        risk_node_id=risk.node_id if risk else "",
+        risk_reason=risk_reason,
+        risk_node_id=risk_node_id,
         pool=event.pool,
         shared_with=event.shared_with,
         idle_ms=event.idle_ms,
         template_id=event.template_id,
+        maintenance=event.maintenance,
     )
+
+
+def _find_risk(state: State, found: stored.Reservation) -> tuple[str, str]:
+    """Return the reason and the supplier, also for one that keeps its place until a maintenance window."""
+    event = found.event
+    if risk := state.reservations.at_risk.get(event.reservation_id):
+        return risk.reason, risk.node_id
+    for supplier in () if event.maintenance else found.supplier_ids():
+        for window in state.reservations.maintenance_on(supplier):
+            if window.event.start_ms < found.until_ms and event.start_ms < window.until_ms:
+                return MAINTENANCE, supplier
+    return "", ""

@@ -7,9 +7,11 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import ALL_NODES, Reserve
-from raftalloc.core.model.events import CORDONED, DRAINING, Queued
+from raftalloc.core.model.events import CORDONED, DRAINING, MAINTENANCE, Queued
 from raftalloc.core.model.node_layers import CORDON_ATTRIBUTE
 from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.records import Blocker
+from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX, format_utc
 from raftalloc.core.model.rejections.record import UnreadyNode
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import matching_nodes, members_when_empty, node_filters
@@ -18,6 +20,7 @@ from raftalloc.core.placement.gang import members_per_node
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.reservations import compile_reserved, suits_whole, window_capacity
 from raftalloc.core.scheduler.feasibility import end_time_ms, known_options
+from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
@@ -41,6 +44,30 @@ def unready_for_request(state: State, queued: Queued) -> tuple[UnreadyNode, ...]
             if found := _find(state, capacity, role, count, per_node=count):
                 return found
     return ()
+
+
+def maintenance_blockers(state: State, queued: Queued, demand: Demand) -> list[Blocker]:
+    """Name the first few upcoming maintenance windows that a request would run into."""
+    fleet = state.fleet
+    end_ms = end_time_ms(state, shortest_run(state, queued)) or FOREVER_MS
+    blockers = []
+    for node_id in work.counted(state.reservations.maintenance_suppliers(), 10):
+        window = state.reservations.maintenance_on(node_id)[0]
+        row = fleet.row(node_id)
+        if not window.open and window.event.start_ms < end_ms and _could_serve(state, row, demand):
+            times = f"{format_utc(window.event.start_ms)} to {format_utc(window.event.end_ms)}"
+            message = f"{node_id} is out of service for maintenance from {times}"
+            blockers.append(Blocker(MAINTENANCE, node_id, "", 1, 0, message=message))
+    return blockers[:NODES_NAMED_MAX]
+
+
+def _could_serve(state: State, row: int, demand: Demand) -> bool:
+    if not state.fleet.is_node[row]:
+        return any(
+            row in usable_providers(state, demand, kind) for kind, _ in demand.provider_parts
+        )
+    is_matching = demand.node_parts and matching_nodes(state, demand)[row]
+    return bool(is_matching and members_when_empty(state, demand, np.array([row])).any())
 
 
 def unready_for_reservation(state: State, command: Reserve) -> tuple[UnreadyNode, ...]:
@@ -135,6 +162,8 @@ def _needed_rows(
 def _describe(state: State, row: int, *, is_busy: bool) -> UnreadyNode:
     fleet = state.fleet
     cordon = {CORDONED: "cordoned", DRAINING: "draining"}.get(fleet.states[row], "")
+    if returns_ms := fleet.returns_ms(row):
+        return UnreadyNode(fleet.ids[row], f"under maintenance until {format_utc(returns_ms)}")
     if cordon and (reason := fleet.attributes(row).get(CORDON_ATTRIBUTE)):
         cordon = f"{reason} in Kubernetes"
     condition = " and ".join(filter(None, (cordon, "lost" if fleet.is_lost(row) else "")))

@@ -344,7 +344,11 @@ def _node_record(state: State, row: int) -> Node:
         ),
         attributes=event.attributes,
         static=event.static,
-        deadline_ms=fleet.deadlines_ms[row],
+        deadline_ms=0 if fleet.returns_ms(row) else fleet.deadlines_ms[row],
+        maintenance=tuple(
+            (window.event.reservation_id, window.event.start_ms, window.event.end_ms)
+            for window in state.reservations.maintenance_on(event.node_id)
+        ),
         allocations=fleet.allocations[row],
         measured=measured.shares if measured else (),
         throttled=fleet.throttled_by(row),

@@ -92,6 +92,8 @@ def build_grant(
     if queued.gang and state.rules.gang_identity:
         work.spend(100)  # A gang's members are granted without a placement in between.
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
+    if queued.reservation_id and queued.duration_ms and state.rules.flexible_bookings:
+        saved = replace(saved, end_ms=end_time_ms(state, queued))
     suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
     if placement.node >= 0:
         node_id = state.fleet.ids[placement.node]

@@ -424,10 +424,18 @@ def parse_node_ids(values: Sequence[str]) -> list[str]:
 
 
 def parse_drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
+    if request.start_ms and not request.duration_ms:
+        remedy = "give the length of the maintenance window, such as 4h"
+        raise InvalidRequest("duration_ms", "is required with a start", remedy)
+    if request.duration_ms and request.deadline_ms:
+        remedy = "omit it: the start of a maintenance window is its deadline"
+        raise InvalidRequest("deadline_ms", "cannot be combined with a duration", remedy)
     return commands.Drain(
         node_id=validation.required_name("node_id", request.node_id),
         deadline_ms=validation.time_ms("deadline_ms", request.deadline_ms),
         moves=not request.in_place,
+        start_ms=validation.time_ms("start_ms", request.start_ms),
+        duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
     )
 
 

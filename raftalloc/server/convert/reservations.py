@@ -276,6 +276,7 @@ def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reserv
         idle_timeout_ms=record.idle_ms,
         nodes=map(reservation_to_proto, record.nodes),
         template_id=record.template_id,
+        maintenance=record.maintenance,
     )
 
 

@@ -301,6 +301,10 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
         discovered=from_layer(dict(record.discovered)) if record.discovered else None,
         overrides=record.overrides,
         moved=record.moved,
+        maintenance=[
+            fleet_pb2.MaintenanceWindow(reservation_id=number, start_ms=start_ms, end_ms=end_ms)
+            for number, start_ms, end_ms in record.maintenance
+        ],
     )
 
 

@@ -89,7 +89,10 @@ def _drain_response(
 ) -> fleet_pb2.NodeChangeResponse:
     moving, staying = views.migration_counts(state, request.node_id)
     return fleet_pb2.NodeChangeResponse(
-        index=outcome.index, moving_count=moving, staying_count=staying
+        index=outcome.index,
+        moving_count=moving,
+        staying_count=staying,
+        reservation_id=outcome.subject,
     )
 
 

@@ -419,6 +419,11 @@ EVENTS: tuple[Event, ...] = (
         7, 7, "a_1", "a", "", "local", 2, DEMAND, "n1", SUPPLIERS, DEVICES, 12, 0, 1_800_000_060_000, 0, 9, 0,
         end_imposed=True, shared_draw=True,
     ),
+    events.ReservationChanged(9, DEMAND, SUPPLIERS, DEVICES, 1_800_000_060_000, CPU),
+    events.ReservationMade(
+        9, "", "root", "maintenance", "local", 4, DEMAND, "n1", SUPPLIERS, DEVICES, 1_800_000_000_000,
+        1_800_000_060_000, maintenance=True, in_place=True,
+    ),
 )  # fmt: skip
 
 

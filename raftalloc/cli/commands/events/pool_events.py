@@ -74,10 +74,16 @@ def _made(detail: Detail) -> list[str]:
     end = _time("to", detail["end_ms"]) or "with no end"
     return [
         f"{output.format_amounts(detail['demand'])} {_time('from', detail['start_ms'])} {end}",
+        "maintenance" if detail.get("maintenance") else "",
         f"part of {detail['group_id']}" if detail.get("group_id") else "",
         f"booked by {detail['template_id']}" if detail.get("template_id") else "",
         *_scope(detail),
     ]
+
+
+def _changed(detail: Detail) -> list[str]:
+    end = _time("until", detail["end_ms"]) or "with no end"
+    return [f"{output.format_amounts(detail['demand'])} {end}"]
 
 
 def _defined(detail: Detail) -> list[str]:
@@ -121,6 +127,7 @@ _FORMATTERS: Final[dict[str, Callable[[Detail], list[str]]]] = {
     "PoolEviction": _eviction,
     "PoolNodeChanged": _node_changed,
     "ReservationMade": _made,
+    "ReservationChanged": _changed,
     "ReservationDefined": _defined,
     "CapacityAwaited": lambda detail: [
         f"{'allocation' if detail['node_id'] else 'reservation'} {detail['owner_id']} waits",

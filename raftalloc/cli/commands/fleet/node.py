@@ -10,6 +10,7 @@ from raftalloc.agent.registration import find_node, merge_node
 from raftalloc.api.gpu_cards import UUIDS_PREFIX, list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.fleet.maintenance import DrainOptions, book_maintenance, format_window
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
@@ -244,7 +245,7 @@ def cordon(connection: Connection, node_id: NodeId) -> None:
 def uncordon(connection: Connection, node_id: NodeId) -> None:
     """Mark a node schedulable again.
 
-    Also cancels a drain. Migrations already in progress continue.
+    Also cancels a drain, whose migrations continue, or an open maintenance window.
     """
     moves: list[types_pb2.Allocation] = []
 
@@ -268,17 +269,7 @@ def uncordon(connection: Connection, node_id: NodeId) -> None:
 def drain(
     connection: Connection,
     node_id: NodeId,
-    deadline: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME",
-            help="End the remaining allocations at this time, such as 10m or 2026-12-01T09:00:00Z.",
-        ),
-    ] = None,
-    in_place: Annotated[
-        bool,
-        typer.Option("--in-place", help="Wait for allocations to end instead of migrating them."),
-    ] = False,
+    options: DrainOptions,
     follow: Annotated[
         bool,
         typer.Option(
@@ -292,13 +283,20 @@ def drain(
     Allocations still on the node at the deadline are ended. Without --deadline,
     they run to completion. Repeat the command to retry migrations that lacked
     capacity.
+
+    With --duration, book a maintenance window instead. Until --start, the node
+    runs work that ends in time. The rest is migrated or preempted, and the node
+    returns afterwards. `reservation cancel` cancels the window.
     """
+    if options.duration is not None:
+        if follow:
+            raise InvalidRequest("follow", "cannot be combined with --duration", "omit it")
+        book_maintenance(connection, node_id, options)
+        return
 
     async def call(client: Client) -> tuple[fleet_pb2.NodeChangeResponse, str]:
-        request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
-        if deadline is not None:
-            now_ms = await cluster_now_ms(client)
-            request.deadline_ms = arguments.parse_time(deadline, field="deadline", now_ms=now_ms)
+        now_ms = await cluster_now_ms(client) if options.deadline or options.start else 0
+        request = options.to_request(node_id, now_ms)
         response = await client.fleet.drain(request)
         return await follow_drain(client, request, response) if follow else (response, "draining")
 
@@ -330,6 +328,7 @@ def _print_change(message: str, response: fleet_pb2.NodeChangeResponse) -> None:
 def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
     nodes = list(nodes)
     measured = any(node.measured for node in nodes)
+    has_windows = any(node.maintenance for node in nodes)
     has_pools = any(POOL_ATTRIBUTE in node.attributes for node in nodes)
     rows = (
         (
@@ -342,12 +341,14 @@ def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
             _format_usage(node),
             *((output.format_shares(node.measured),) if measured else ()),
             " ".join(sorted({device.model for device in node.devices})),
+            *((", ".join(map(format_window, node.maintenance[:1])),) if has_windows else ()),
         )
         for node in nodes
     )
     columns = ("NODE", "TYPE", "STATE", *(("POOL",) if has_pools else ()), "LIVE#", "USED/CAPACITY")
     extra_columns = ("MEASURED", "GPUS") if measured else ("GPUS",)
-    return output.table("", (*columns, *extra_columns), rows)
+    last_columns = ("MAINTENANCE",) if has_windows else ()
+    return output.table("", (*columns, *extra_columns, *last_columns), rows)
 
 
 def _format_usage(node: fleet_pb2.Node) -> str:
@@ -371,6 +372,8 @@ def _print_node(node: fleet_pb2.Node) -> None:
         output.print_line(f"throttled: {kind} use exceeded {percent}%, only critical work starts")
     if node.drain_deadline_ms:
         output.print_line(f"drain deadline: {output.format_time(node.drain_deadline_ms)}")
+    for window in node.maintenance:
+        output.print_line(f"maintenance {window.reservation_id}: {format_window(window)}")
     output.print_line(f"{output.pluralize(node.allocations_count, 'allocation')} live")
     rows = [
         (

@@ -56,7 +56,7 @@ def print_reservation(reservation: Reservation) -> None:
         ("booked by", f"reservation {reservation.template_id}" if reservation.template_id else ""),
         ("workflow", reservation.workflow_id),
         ("agent", reservation.agent_id),
-        ("charged to", reservation.agent_type),
+        ("charged to", "" if reservation.maintenance else reservation.agent_type),
         ("shared with", ", ".join(reservation.shared_with)),
         ("priority", output.enum_name(types_pb2.Priority.Name(reservation.priority))),
         ("resources", _format_resources(reservation)),
@@ -116,7 +116,11 @@ def _format_nodes(reservation: Reservation) -> str:
     node_ids = [each.node_id for each in reservation.nodes]
     if len(node_ids) > _NODES_LISTED or not all(node_ids):
         return f"{len(node_ids)} nodes"
-    return ",".join(node_ids) or reservation.node_id
+    return ",".join(node_ids) or reservation.node_id or _maintained_provider(reservation)
+
+
+def _maintained_provider(reservation: Reservation) -> str:
+    return next(iter(reservation.suppliers.values()), "") if reservation.maintenance else ""
 
 
 def _format_start(reservation: Reservation) -> str:
@@ -140,6 +144,7 @@ def _format_duration(reservation: Reservation) -> str:
 def _notes(reservation: Reservation) -> list[str]:
     unbooked = sum(not each.reservation_id for each in reservation.template.occurrences)
     notes = (
+        (reservation.maintenance, "out of service"),
         (reservation.name, f"name {reservation.name}"),
         (reservation.template_id, f"booked by {reservation.template_id}"),
         (unbooked, f"{output.pluralize(unbooked, 'window')} not booked"),

@@ -33,6 +33,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.events import limit_events
 from raftalloc.cli.commands.events.main import EVENT_LABELS, format_details, summarize_event
+from raftalloc.cli.commands.fleet.maintenance import DrainOptions
 from raftalloc.cli.commands.fleet.node import parse_capacity
 from raftalloc.cli.commands.pool.options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.commands.pool.tables import print_move_effects
@@ -274,7 +275,6 @@ Step = simulation_pb2.WhatIfStep
 Resources = Annotated[list[str], typer.Argument(metavar="KIND=AMOUNT")]
 NodeId = Annotated[str, typer.Argument(metavar="NODE")]
 TargetId = Annotated[int, typer.Argument(metavar="ID", min=1)]
-Deadline = Annotated[str, typer.Option(metavar="TIME")]
 
 _app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 _steps: dict[str, Callable[..., None]] = {}
@@ -479,17 +479,9 @@ def uncordon(node_id: NodeId) -> Step:
 
 
 @_register_step("drain")
-def drain(
-    node_id: NodeId,
-    deadline: Deadline = "",
-    in_place: Annotated[bool, typer.Option("--in-place")] = False,
-) -> Step:
-    """Migrate allocations off a node, ending those left at the deadline."""
-    request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
-    if deadline:
-        now_ms = _clock["now_ms"]
-        request.deadline_ms = arguments.parse_time(deadline, field="deadline", now_ms=now_ms)
-    return Step(drain=request)
+def drain(node_id: NodeId, options: DrainOptions) -> Step:
+    """Migrate allocations off a node, at once or for a maintenance window."""
+    return Step(drain=options.to_request(node_id, _clock["now_ms"]))
 
 
 @_register_step("remove")

@@ -110,7 +110,7 @@ def _count_unmoved(state: State, row: int) -> int:
 
 
 def evacuate(
-    state: State, source_row: int, ids: list[int], deadline_ms: int
+    state: State, source_row: int, ids: list[int], deadline_ms: int, *, may_wait: bool = True
 ) -> Generator[Event, None, int]:
     """Migrate those of a node's or provider's allocations that fit elsewhere; return the count.
 
@@ -121,6 +121,8 @@ def evacuate(
     - It does not fit, and stays until the next attempt. If it competes, it waits and may preempt.
     - It fits, but competes with a higher priority that may want the capacity, and gives way for now.
     - It fits, and starts to migrate.
+
+    Without `may_wait`, none competes.
     """
     moved = 0
     failed_keys: dict[Hashable, None] = {}
@@ -129,7 +131,7 @@ def evacuate(
         if moved == MOVES_MAX:
             break
         row = state.allocations.row(allocation_id)
-        is_competing = competes(state, row, deadline_ms)
+        is_competing = may_wait and competes(state, row, deadline_ms)
         if not is_competing:
             yield from end_wait(state, allocation_id)  # It may have competed in an earlier attempt.
         if not _may_move(state, row):

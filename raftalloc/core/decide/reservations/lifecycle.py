@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
-from raftalloc.core.decide.reservations import guarantees, shared_draws
+from raftalloc.core.decide.reservations import guarantees, maintenance, moving_aside, shared_draws
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
@@ -72,13 +72,23 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     planner = build_planner(state, command, origin.principal)
     if isinstance(planner, Rejection):
         return planner
-    start_ms = max(command.start_ms, state.now_ms)
-    plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms)
-    plan = limit_protection(state, command, plan, origin.principal)
+    plan = limit_protection(state, command, plan_window(state, planner, command), origin.principal)
     if isinstance(plan, Rejection):
         return plan
     reservation_id = yield from book(state, command, plan, origin.principal)
     return Outcome(DONE, reservation_id, len(plan.slots))
+
+
+def plan_window(
+    state: State, planner: Planner, command: Reserve, end_ms: int = 0
+) -> Plan | Rejection:
+    """Plan a command's single window. `end_ms` overrides the duration of one with a fixed start."""
+    start_ms = max(command.start_ms, state.now_ms)
+    if command.earliest:
+        plan = moving_aside.plan_earliest(state, planner, start_ms)
+    else:
+        plan = moving_aside.plan_at(state, planner, start_ms, end_ms)
+    return plan if isinstance(plan, Plan) else planner.blame_backlog(plan, start_ms, end_ms)
 
 
 def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
@@ -89,7 +99,7 @@ def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpro
     buckets = state.queue.buckets
     ageing_ms = state.queue.settings.ageing_ms
     has_waited = (buckets.queued_ms <= state.now_ms - ageing_ms) & (ageing_ms > 0)
-    long_ahead = (buckets.priority > command.priority) & has_waited & state.rules.ranked_holds
+    long_ahead = (buckets.priority > command.priority) & has_waited & state.rules.waited_plans_first
     if not (overdue_slots(state) | long_ahead).any():
         return []
     # Unknown kinds cannot be planned. `build_planner` rejects them afterwards.
@@ -135,13 +145,19 @@ def limit_protection(
 
 
 def book(
-    state: State, command: Reserve, plan: Plan, principal: str, template_id: int = 0
+    state: State,
+    command: Reserve,
+    plan: Plan,
+    principal: str,
+    template_id: int = 0,
+    group_id: int = 0,
 ) -> Generator[Event, None, int]:
     """Make one reservation for each node of a plan, and return the first ID.
 
     A reservation begins at risk if its pool has yet to add its node, or if an allocation without an
-    end time is in its way.
+    end time is in its way. With `group_id`, the nodes join an existing reservation.
     """
+    yield from plan.moves
     yield from ensure_quota(state, command.agent_type)
     first_id = state.next_id
     # An empty demand books whole nodes. With the rule `adaptive_scaling`, those of an elastic pool
@@ -165,7 +181,7 @@ def book(
             gpu_models=command.gpu_models,
             constraints=command.constraints,
             pool=command.pool,
-            group_id=first_id if len(plan.slots) > 1 else 0,
+            group_id=group_id or (first_id if len(plan.slots) > 1 else 0),
             shared_with=command.shared_with,
             idle_ms=command.idle_ms,
             template_id=template_id,
@@ -199,9 +215,20 @@ def can_open(state: State, reservation: Reservation) -> bool:
     )
 
 
+def check_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+    """Do what is due at a reservation's timer."""
+    if reservation.event.maintenance:
+        yield from maintenance.check_window(state, reservation)
+    else:
+        yield from guarantees.check_reservation(state, reservation)
+
+
 def open_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """Open a reservation, first relocating it if necessary."""
     reservation_id = reservation.event.reservation_id
+    if reservation.event.maintenance:
+        yield from maintenance.open_window(state, reservation)
+        return
     if state.rules.guaranteed_reservations:
         yield from guarantees.check_reservation(state, reservation)
     elif not can_open(state, reservation):
@@ -234,6 +261,9 @@ def end_reservation(
 ) -> Generator[Event, None, None]:
     """Detach or end the allocations drawn from a reservation, then end the reservation itself."""
     booking = reservation.event
+    if booking.maintenance:
+        yield from maintenance.end_window(state, reservation, reason)
+        return
     yield from shared_draws.detach_all(state, [reservation])
     for allocation_id in state.allocations.ids_in_reservation(booking.reservation_id):
         yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)

@@ -5,7 +5,8 @@ named reservation is a template, so its ID stays the same when the reservations 
 replaced.
 
 A definition is a series of windows (`cron`), a conditional window (`trigger`) or a single window.
-Only a single window is booked here; `templates` books the others when their time comes.
+Only a single window is booked here; `templates` books the others when their time comes. `in_place` changes
+the size and end of a booked one. Any other change books it anew.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.reservations import templates
+from raftalloc.core.decide.reservations import in_place, templates
 from raftalloc.core.decide.reservations.lifecycle import (
     book,
     build_planner,
     end_group,
     limit_protection,
     plan_overdue_starts,
+    plan_window,
 )
 from raftalloc.core.model import rejections
 from raftalloc.core.model.access import LOCAL
@@ -46,11 +48,11 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
         return Outcome(DONE, old.reservation_id, 1)
     # A change keeps the owner, even if another principal makes it.
     owner = old.principal if old else _first_owner(origin)
+    outdated = _outdated_bookings(state, old, command) if old else []
+    may_stay = bool(old and in_place.applies(state, templates.to_command(old), command, outdated))
     if old:
-        outdated = _outdated_bookings(state, old, command)
-        rejection = _check_change(state, old, outdated, command, origin)
+        rejection = _check_change(state, old, [] if may_stay else outdated, command, origin)
     else:
-        outdated = []
         rejection = templates.check_template_limit(state)
     rejection = (
         rejection
@@ -62,6 +64,11 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     is_single_window = not (command.cron or command.trigger)
     if is_single_window:
         yield from plan_overdue_starts(state, command)
+    if old and may_stay:
+        result = yield from _change_in_place(state, old, command, outdated)
+        # One without draws can still be booked anew, on other nodes.
+        if isinstance(result, Outcome) or in_place.count_draws(state, outdated):
+            return result
     # The planner must see the capacity and quota of the old bookings as free, so they end first.
     # If the new definition does not fit, `undo` books them again.
     undo = list(_rebook(state, outdated))  # Built now, while their at-risk records still exist.
@@ -75,6 +82,37 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     if plan is not None:
         yield from book(state, command, plan, owner, reservation_id)
     return Outcome(DONE, reservation_id, 1)
+
+
+def _change_in_place(
+    state: State, old: ReservationDefined, command: Reserve, group: list[Reservation]
+) -> Decision:
+    owner = old.principal
+    first = group[0]
+    planner = build_planner(state, command, owner)
+    if isinstance(planner, Rejection):
+        return planner
+    end_ms = _fixed_end_ms(command) or planner.end_ms(max(first.event.start_ms, state.now_ms))
+    old_end_ms = first.until_ms
+    change = in_place.plan_change(state, planner, command, group, end_ms)
+    if isinstance(change, Rejection):
+        return change
+    if end_ms > old_end_ms:
+        limited = limit_protection(state, command, change.added, owner)
+        if isinstance(limited, Rejection):
+            return limited
+    yield templates.build_defined_event(state, command, old.reservation_id, owner)
+    yield from end_group(state, change.dropped, REPLACED)
+    for changed in change.kept:
+        yield changed
+        reservation = state.reservations.by_id[changed.reservation_id]
+        yield from in_place.move_draw_ends(state, reservation, old_end_ms)
+    # All nodes of a reservation have the same agent.
+    same_agent = replace(
+        command, agent_id=first.event.agent_id, workflow_id=first.event.workflow_id
+    )
+    yield from book(state, same_agent, change.added, owner, old.reservation_id, first.group_id)
+    return Outcome(DONE, old.reservation_id, 1)
 
 
 def _first_owner(origin: Origin) -> str:
@@ -103,10 +141,8 @@ def _check_change(
     """Reject a change by another principal, or one that would end running allocations."""
     if old.principal != origin.principal and not new.overrides_owner:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {old.reservation_id}")
-    draws = state.allocations.by_reservation  # The allocations granted from each reservation.
-    count = sum(len(draws.get(reservation.event.reservation_id, ())) for reservation in outdated)
-    if count:
-        return Rejection(rejections.RESERVATION_IN_USE, "name", old.name, (("allocations", count),))
+    if in_place.count_draws(state, outdated):
+        return in_place.in_use_rejection(state, old.name, outdated)
     return None
 
 
@@ -126,11 +162,9 @@ def _check_window(state: State, command: Reserve) -> Rejection | None:
 
 def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection:
     planner = build_planner(state, command, owner)
-    start_ms = max(command.start_ms, state.now_ms)
     if isinstance(planner, Rejection):
         return planner
-    end_ms = _fixed_end_ms(command)  # If 0, the planner derives the end from the duration.
-    plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms, end_ms)
+    plan = plan_window(state, planner, command, _fixed_end_ms(command))
     return limit_protection(state, command, plan, owner)
 
 

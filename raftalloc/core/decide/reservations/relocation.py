@@ -20,13 +20,14 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pools import pool_nodes, reserved_on_new_node
 from raftalloc.core.placement.reservations import (
     compile_reserved,
     cordoned_nodes,
     place_reservation,
     placement_ids,
+    returning_nodes,
     window_capacity,
 )
 from raftalloc.core.placement.topology import eligible_nodes
@@ -88,15 +89,23 @@ def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMov
 
 
 def plan_move(
-    state: State, reservation: Reservation, leaving: Sequence[str], ended: Column | None = None
+    state: State,
+    reservation: Reservation,
+    leaving: Sequence[str],
+    ended: Column | None = None,
+    *,
+    capacity: FreeCapacity | None = None,
 ) -> ReservationMoved | None:
     """Place the resources that the suppliers in `leaving` provide. The rest stay in place.
 
     The allocation rows in `ended` count as free. Return None if the resources fit nowhere.
+    `capacity` replaces what is free throughout its window.
     """
     booking = reservation.event
+    if booking.maintenance:
+        return None
     resources = supplied_by(reservation, leaving)
-    placement = place_resources(state, reservation, resources, ended)
+    placement = place_resources(state, reservation, resources, ended, capacity)
     if placement is None:
         return None
     node_id, chosen, devices = placement_ids(state, resources, placement)
@@ -119,14 +128,20 @@ def supplied_by(reservation: Reservation, supplier_ids: Sequence[str]) -> Vector
 
 
 def place_resources(
-    state: State, reservation: Reservation, resources: Vector, ended: Column | None
+    state: State,
+    reservation: Reservation,
+    resources: Vector,
+    ended: Column | None,
+    capacity: FreeCapacity | None = None,
 ) -> Placement | None:
     """Place some of a reservation's resources, supposing that the allocation rows `ended` are gone."""
     booking = reservation.event
     demand = compile_reserved(state, booking, resources)
     assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
     window = max(booking.start_ms, state.now_ms), reservation.until_ms
-    free = window_capacity(state, *window, moving_id=booking.reservation_id, ended=ended)
+    free = capacity or window_capacity(
+        state, *window, moving_id=booking.reservation_id, ended=ended
+    )
     if booking.reservation_id in state.reservations.at_risk:
         # It competes with other waits, and must leave what is held for those ahead of it.
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
@@ -170,7 +185,7 @@ def _nodes_within_group(
     """
     booking = reservation.event
     taken = []
-    eligible = eligible_nodes(state, demand).copy()
+    eligible = eligible_nodes(state, demand) | returning_nodes(state, demand)
     for member in work.counted(state.reservations.group(reservation.group_id), 2):
         tentative_row = state.fleet.row(tentative_supplier(state, member))
         if tentative_row >= 0:

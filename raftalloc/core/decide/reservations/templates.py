@@ -24,6 +24,7 @@ from typing import Any, Final
 from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.reservations import moving_aside
 from raftalloc.core.decide.reservations.guarantees import retry_delay_ms
 from raftalloc.core.decide.reservations.lifecycle import book, build_planner, limit_protection
 from raftalloc.core.model import rejections
@@ -195,7 +196,7 @@ def _check_conditional(state: State, template: Template) -> Events:
         yield _build_triggered_event(template, principal="")  # No caller fired it.
     if template.is_triggered:
         start_ms = max(event.start_ms, state.now_ms)
-        plan = _build_planner(state, event).earliest(start_ms)
+        plan = moving_aside.plan_earliest(state, _build_planner(state, event), start_ms)
         yield from _book(state, template, _CONDITIONAL_KEY, plan)
 
 
@@ -238,7 +239,7 @@ def _book_occurrences(state: State, template: Template, starts: list[int]) -> Ev
     for start_ms in work.counted(starts):
         end_ms = template.end_ms(start_ms)
         if end_ms > state.now_ms:
-            plan = planner.at(max(start_ms, state.now_ms), end_ms)
+            plan = moving_aside.plan_at(state, planner, max(start_ms, state.now_ms), end_ms)
         else:
             plan = Rejection(rejections.WINDOW_PAST, "start_ms", "")
         yield from _book(state, template, start_ms, plan)

@@ -61,6 +61,7 @@ from raftalloc.core.model.events.codes import (
     HOUR_MS,
     LEASE_EXPIRED,
     LOST,
+    MAINTENANCE,
     MIGRATED,
     MIGRATION_UNDONE,
     NODE_CHANGED,
@@ -113,6 +114,7 @@ from raftalloc.core.model.events.quotas import (
 )
 from raftalloc.core.model.events.reservations import (
     ReservationAtRisk,
+    ReservationChanged,
     ReservationChecked,
     ReservationDefined,
     ReservationEnded,
@@ -145,6 +147,7 @@ __all__ = [
     "HOUR_MS",
     "LEASE_EXPIRED",
     "LOST",
+    "MAINTENANCE",
     "MIGRATED",
     "MIGRATION_UNDONE",
     "NODE_CHANGED",
@@ -193,6 +196,7 @@ __all__ = [
     "Refused",
     "Renewed",
     "ReservationAtRisk",
+    "ReservationChanged",
     "ReservationChecked",
     "ReservationDefined",
     "ReservationEnded",
@@ -322,6 +326,7 @@ Event = (
     | SpendingAdjusted
     | Prioritized
     | Detached
+    | ReservationChanged
 )
 
 

@@ -91,7 +91,7 @@ class NodeStateChanged:
     Attributes:
         node_id: The node or provider.
         state: The new state.
-        deadline_ms: Drain deadline, or 0 if there is none.
+        deadline_ms: Drain deadline or, if it is cordoned, the end of its maintenance; otherwise 0.
     """
 
     node_id: str

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from raftalloc.core.model import reservation_templates
 from raftalloc.core.model.commands import (
@@ -37,6 +37,8 @@ class ReservationMade:
         idle_ms: Time without draws after which it ends; 0 means never.
         template_id: Recurring, conditional or named reservation that booked it, or 0.
         whole_node: Whether it stands for a whole node of an elastic pool, whose size may differ.
+        maintenance: Whether it is a maintenance window, which has no draws and is charged to no quota.
+        in_place: Whether a maintenance window leaves allocations in place instead of migrating them.
     """
 
     reservation_id: int
@@ -59,6 +61,8 @@ class ReservationMade:
     idle_ms: int = 0
     template_id: int = 0
     whole_node: bool = False
+    maintenance: bool = False
+    in_place: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +150,44 @@ class ReservationMoved:
 
 
 @dataclass(frozen=True, slots=True)
+class ReservationChanged:
+    """A reservation's amounts or end changed in place. It keeps its node and its draws.
+
+    Attributes:
+        reservation_id: The reservation.
+        demand: Resources reserved from now on.
+        suppliers: Node or provider for each kind in `demand`, in the same order.
+        devices: GPU numbers and the amount reserved on each.
+        end_ms: End of the window, exclusive; 0 for a standing reservation.
+        old_demand: Resources reserved until now.
+    """
+
+    reservation_id: int
+    demand: Vector
+    suppliers: tuple[str, ...]
+    devices: Vector
+    end_ms: int
+    old_demand: Vector
+
+    def of(self, booking: ReservationMade) -> ReservationMade:
+        """Return the reservation's settings after the change."""
+        return replace(
+            booking,
+            demand=self.demand,
+            suppliers=self.suppliers,
+            devices=self.devices,
+            end_ms=self.end_ms,
+        )
+
+    def undrawn(self, before: Mapping[str, int]) -> dict[str, int]:
+        """Return the undrawn amounts after the change, given those before it."""
+        old = dict(self.old_demand)
+        return {
+            kind: before.get(kind, 0) + amount - old.get(kind, 0) for kind, amount in self.demand
+        }
+
+
+@dataclass(frozen=True, slots=True)
 class ReservationOpened:
     """A reservation's window opened and its capacity is now held.
 
@@ -164,7 +206,7 @@ class ReservationEnded:
         reservation_id: The reservation.
         reason: `COMPLETED`, `CANCELLED`, `BROKEN` (its capacity became unavailable), `UNUSED`,
             `EXPIRED` (a conditional reservation was not booked in time) or `REPLACED` (a named
-            reservation was changed).
+            reservation or a maintenance window was changed).
         agent_id: Owning agent.
         workflow_id: Owning workflow.
     """
@@ -181,8 +223,8 @@ class ReservationAtRisk:
 
     Attributes:
         reservation_id: The reservation.
-        reason: `NODE_LOST`, `DRAINED`, `NODE_REMOVED`, `NODE_CHANGED` (its pool, attributes,
-            taints or GPU models no longer match), `OVERBOOKED` (it has too little capacity),
+        reason: `NODE_LOST`, `DRAINED`, `MAINTENANCE`, `NODE_REMOVED`, `NODE_CHANGED` (its pool,
+            attributes, taints or GPU models no longer match), `OVERBOOKED` (it has too little capacity),
             `AWAITING_CAPACITY` (it is tentative, and work without an end is in its way) or
             `AWAITING_NODE` (its elastic pool will add a node before the window).
         agent_id: Owning agent.

@@ -147,6 +147,8 @@ def suggest_return(nodes: Sequence[UnreadyNode]) -> str:
         name = shlex.quote(node.node_id)
         if "Kubernetes" in node.condition:
             steps.append(f"make {name} ready and schedulable in Kubernetes")
+        elif "maintenance" in node.condition:
+            steps.append(f"wait for the maintenance of {name} to end")
         elif node.condition != "lost":
             steps.append(f"run `raftalloc node uncordon {name}`")
         if node.condition.endswith("lost"):

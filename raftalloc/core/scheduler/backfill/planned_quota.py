@@ -166,7 +166,8 @@ class QuotaForecast:
             np.add.at(totals, columns["quota"][rows], amounts)
             reservations = () if agent else state.reservations.by_id.values()
             for reservation in reservations:
-                if reservation.open and reservation.until_ms <= self._at_ms:
+                is_charged = reservation.open and not reservation.event.maintenance
+                if is_charged and reservation.until_ms <= self._at_ms:
                     amount = dict(reservation.event.demand).get(state.kinds.names[column], 0)
                     amount += undrawn_models(state, reservation).get(column, 0)
                     totals[state.quotas.row(reservation.event.agent_type)] += amount

@@ -145,6 +145,20 @@ def known_start(
     return _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
 
 
+def start_behind(
+    forecast: ReleaseForecast, pending: PendingRequest, ahead: EarlierStarts
+) -> Start | None:
+    """Forecast a request's next start behind exactly the plans `ahead`.
+
+    If it must await open-ended allocations, it may start at any later time, so its run has no end.
+    """
+    if start := _Search(forecast, pending, ahead, _NOTHING_AWAITED, tries_now=True).run():
+        return start
+    awaited = open_ended_rows(forecast.state, 0, request_id=0)
+    start = _Search(forecast, pending, ahead, awaited).run() if len(awaited) else None
+    return replace(start, end_ms=0) if start else None
+
+
 def is_plannable_if_overdue(forecast: ReleaseForecast, pending: PendingRequest) -> bool:
     """Return whether a request could get a plan if it were overdue and first in the queue."""
     awaited = _awaitable_rows(forecast.state, pending)

@@ -14,7 +14,7 @@ from raftalloc.core.quota.model_usage import allocation_models, charged_parts, l
 from raftalloc.core.scheduler.model_choices import group_models
 from raftalloc.core.state.allocations.indexes import decode_labels
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
-from raftalloc.core.state.reservations.table import SERVING_STATES
+from raftalloc.core.state.reservations.table import DISTANT_MS, SERVING_STATES
 from raftalloc.core.state.root import State
 
 
@@ -94,7 +94,14 @@ def shared_providers(state: State, row: int) -> dict[int, int]:
         and not (fleet.is_node[supplier] or fleet.is_lost(supplier))
         and fleet.states[supplier] in SERVING_STATES
         and state.may_use(agent_type, supplier)
+        and not _is_closing(state, supplier)
     }
+
+
+def _is_closing(state: State, supplier: int) -> bool:
+    """Return whether a provider's maintenance is near or under way."""
+    windows = state.reservations.maintenance_on(state.fleet.ids[supplier])
+    return bool(windows) and windows[0].event.start_ms < state.now_ms + DISTANT_MS
 
 
 def build_moving_request(state: State, row: int) -> Replacement:

@@ -29,7 +29,7 @@ from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
 from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottled
+from raftalloc.core.model.events import CORDONED, LOST, READY, NodeRegistered, NodeThrottled
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
@@ -56,7 +56,7 @@ class Fleet:
             rule `lost_node_tracking`.
         registered: Each row's latest registration.
         states: Each row's state, such as `READY` or `LOST`.
-        deadlines_ms: Each row's drain deadline, or 0.
+        deadlines_ms: Each row's drain deadline or the end of its maintenance, or 0.
         allocations: The number of allocations on each row.
         serials: Each row's place in the order of registration. `serial` is the same as an array.
         device_held: The GPU units that are set aside but not allocated. Neither they nor `device_used`
@@ -320,6 +320,10 @@ class Fleet:
         self.is_ready[row] = state == READY
         self._clear_eligibility()
         self.version += 1
+
+    def returns_ms(self, row: int) -> int:
+        """Return when a row that is cordoned for maintenance returns to service, or else 0."""
+        return self.deadlines_ms[row] if self.states[row] == CORDONED else 0
 
     def set_stage(self, node: PoolNodeChanged) -> None:
         """Update `is_elastic` from a node's new stage in its elastic pool."""

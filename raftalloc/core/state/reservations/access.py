@@ -29,6 +29,8 @@ def may_draw(
     The principal that made it may, and so may any agent type under a quota that it is shared with. A
     named reservation is also open to the subtree of its own quota.
     """
+    if isinstance(booking, ReservationMade) and booking.maintenance:
+        return False
     if booking.principal == principal:
         return True
     quotas = booking.shared_with

@@ -25,6 +25,8 @@ from raftalloc.core.columnar.columns import Column
 FOREVER_MS: Final = (1 << 63) - 1
 QUOTA_ONLY: Final = -2
 """The `row` of a model kind's booking, which takes quota but no supplier's capacity."""
+NO_QUOTA: Final = -1
+"""The `quota` of a maintenance window's booking, which takes capacity but no quota."""
 
 
 class Booking(NamedTuple):
@@ -61,6 +63,10 @@ class BookingColumns(NamedTuple):
 
     def where(self, mask: NDArray[np.bool_]) -> BookingColumns:
         return BookingColumns(*(column[mask] for column in self))
+
+
+def to_columns(bookings: Sequence[Booking]) -> BookingColumns:
+    return BookingColumns(*np.array(bookings, np.int64).reshape(-1, len(Booking._fields)).T)
 
 
 def join_bookings(*parts: BookingColumns) -> BookingColumns:
@@ -253,7 +259,9 @@ class Bookings:
         columns = self.columns
         parent_of = np.array(parents)
         # Take the upcoming bookings of kinds. Quotas do not limit individual GPUs.
-        entries = np.flatnonzero((columns.start_ms > 0) & (columns.slot >= 0))
+        entries = np.flatnonzero(
+            (columns.start_ms > 0) & (columns.slot >= 0) & (columns.quota != NO_QUOTA)
+        )
         # The quota that each booking is credited to so far. It climbs towards the root.
         quotas = columns.quota[entries]
         slots = columns.slot[entries]

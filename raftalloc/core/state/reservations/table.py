@@ -5,7 +5,7 @@ but placement rejects grants that would still need that capacity when the window
 its whole demand is held. Only requests that name the reservation, or whose quota it is shared with,
 can use it. When the window closes, their allocations end or are detached, and the rest is freed.
 
-A reservation group has one `Reservation` per node, with consecutive IDs and the same window. A
+A reservation group has one `Reservation` per node, all with the same window. A
 single reservation is a group of one. `decide.reservations.guarantees` handles the reservations at
 risk. A `node_id` parameter can name any supplier. A template books a group for each of its windows.
 """
@@ -25,6 +25,7 @@ from raftalloc.core.model.events import (
     CORDONED,
     READY,
     ReservationAtRisk,
+    ReservationChanged,
     ReservationMade,
     ReservationMoved,
 )
@@ -254,6 +255,7 @@ class Reservations:
         self._to_bookings = to_bookings  # From `State`, which knows the fleet, kinds and quotas.
         self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
         self._open_by_supplier: dict[str, dict[int, None]] = {}
+        self._maintenance_by_supplier: dict[str, dict[int, None]] = {}
         self._upcoming_count = 0
 
     def add(self, event: ReservationMade, index: int) -> Reservation:
@@ -265,7 +267,12 @@ class Reservations:
             for tenant in event.shared_with:
                 self.shared_later.setdefault(tenant, {})[reservation.group_id] = None
         self.groups[reservation.group_id].add(reservation)
-        self._by_agent.setdefault(event.agent_id, {})[event.reservation_id] = None
+        if event.maintenance:
+            self._maintenance_by_supplier.setdefault(event.suppliers[0], {})[
+                event.reservation_id
+            ] = None
+        else:
+            self._by_agent.setdefault(event.agent_id, {})[event.reservation_id] = None
         if event.template_id:
             self._by_template.setdefault(event.template_id, {})[reservation.group_id] = None
         self._link(reservation)
@@ -289,6 +296,18 @@ class Reservations:
         if all(event.suppliers):  # Every kind has a supplier again.
             self.at_risk.pop(event.reservation_id, None)
 
+    def change(self, event: ReservationChanged) -> None:
+        """Give a reservation other amounts or another end."""
+        reservation = self.by_id[event.reservation_id]
+        self._unlink(reservation)
+        reservation.event = event.of(reservation.event)
+        if reservation.open and reservation.event.maintenance:
+            reservation.remaining = dict.fromkeys(dict(event.demand), 0)
+        elif reservation.open:
+            reservation.remaining = event.undrawn(reservation.remaining)
+        self.groups[reservation.group_id].add(reservation)  # Drops the cached amounts.
+        self._link(reservation)
+
     def put_at_risk(self, event: ReservationAtRisk) -> None:
         """Unbind a reservation from `event.node_id`, the node or provider that failed."""
         current = self.by_id[event.reservation_id].event
@@ -306,6 +325,8 @@ class Reservations:
         self._unlink(reservation)
         reservation.open = True
         reservation.remaining = dict(reservation.event.demand)
+        if reservation.event.maintenance:  # Nothing can be drawn, and no quota is charged.
+            reservation.remaining = dict.fromkeys(reservation.remaining, 0)
         reservation.held = dict(reservation.event.demand)
         # The event stores GPU numbers as strings.
         reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
@@ -323,6 +344,7 @@ class Reservations:
         event = reservation.event
         group_id = reservation.group_id
         _discard(self._by_agent, event.agent_id, reservation_id)
+        _discard(self._maintenance_by_supplier, event.suppliers[0], reservation_id)
         self.groups[group_id].remove(reservation_id)
         if not self.groups[group_id].by_id:
             del self.groups[group_id]
@@ -405,6 +427,15 @@ class Reservations:
         """Return a supplier's upcoming and open reservations, sorted by ID."""
         ids = *self._upcoming_by_supplier.get(node_id, ()), *self._open_by_supplier.get(node_id, ())
         return [self.by_id[reservation_id] for reservation_id in sorted(ids)]
+
+    def maintenance_on(self, node_id: str) -> list[Reservation]:
+        """Return a supplier's maintenance windows, sorted by start time."""
+        windows = (self.by_id[each] for each in self._maintenance_by_supplier.get(node_id, ()))
+        return sorted(windows, key=_by_start)
+
+    def maintenance_suppliers(self) -> list[str]:
+        """Return the IDs of the suppliers that have maintenance windows, in order."""
+        return sorted(self._maintenance_by_supplier)
 
     def update_bookings(self, reservation: Reservation) -> None:
         """Rewrite a reservation's entries in `bookings` after it has changed."""

@@ -47,6 +47,7 @@ function details(node) {
     ["Pool", pool && link("fleet", { pool }, pool)],
     ["Heartbeats", node.static ? "none (static)" : "required"],
     ["Drain deadline", fullTime(node.drain_deadline_ms)],
+    ...node.maintenance.map(({ reservation_id, start_ms, end_ms }) => ["Maintenance", link("reservations", { q: reservation_id }, `${fullTime(start_ms)} to ${fullTime(end_ms)}`)]),
     ["Attributes", chips(attributes)],
     ["Taints", chips(node.taints)],
     ["Soft taints", chips(node.soft_taints)],

@@ -84,7 +84,7 @@ function reservationTable(rows, above) {
   const columns = [
     ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name))],
     ["State", state],
-    ["Workflow and quota", ({ owner }) => stacked(h("bdi.name", owner.workflow_id), quotaLink(owner.agent_type))],
+    ["Workflow and quota", ({ owner }) => stacked(h("bdi.name", owner.workflow_id), !owner.maintenance && quotaLink(owner.agent_type))],
     ["Resources", ({ owner }) => resources(owner.resources)],
     ["When", schedule, "", ({ windows }) => windows[0]?.start_ms],
     ["Where", place],

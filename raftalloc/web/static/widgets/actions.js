@@ -32,7 +32,7 @@ export function nodeActions(node) {
     isStopped
       ? confirmButton("Uncordon", reason, {
           title: `Uncordon ${node_id}?`,
-          body: h("p", "The node accepts new allocations again, and any drain ends."),
+          body: h("p", "The node accepts new allocations again, and any drain or open maintenance window ends."),
           verb: "Uncordon",
           action: "uncordon",
           args: { node_id },
@@ -61,6 +61,18 @@ export function nodeActions(node) {
       action: "drain",
       args: { node_id },
       done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying.`,
+    }),
+    confirmButton("Maintenance", reason, {
+      title: `Schedule maintenance of ${node_id}?`,
+      body: [
+        h("p", "Until the start, the node runs work that ends in time. The rest is migrated or preempted, and the node returns afterwards."),
+        field("Start", textInput({ name: "start", required: true, placeholder: "such as +2h or 2027-01-09T08:00Z" })),
+        field("Duration", textInput({ name: "duration", required: true, placeholder: "such as 4h" })),
+      ],
+      verb: "Schedule",
+      action: "drain",
+      args: { node_id },
+      done: (result) => `Maintenance of ${node_id} is booked as reservation ${result.reservation_id}.`,
     }),
   ];
 }
@@ -109,12 +121,12 @@ export function priorityAction({ request_id, agent_type, principal, priority, st
   });
 }
 
-export function reservationAction({ id, principal, agent_type }) {
+export function reservationAction({ id, principal, agent_type, maintenance }) {
   const isOwn = query("identity").data?.principal === principal;
   const reason = isOwn ? obstacle("reserve") : obstacle("terminate", { quota: agent_type });
   return confirmButton("Cancel", reason, {
     title: `Cancel reservation ${id}?`,
-    body: [h("p", "All its windows are given up, and the allocations drawn from it end."), !isOwn && reasonField],
+    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up, and the allocations that named it end."), !isOwn && reasonField],
     verb: "Cancel reservation",
     danger: true,
     action: isOwn ? "cancel_reservation" : "terminate",

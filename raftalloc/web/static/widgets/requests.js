@@ -16,7 +16,7 @@ const UNKNOWN_STARTS = {
   PAUSED: "scheduling is paused",
 };
 // Blockers that add to the minimal sets, which do not repeat them.
-const CONTEXT_CODES = ["AWAITING_NODE", "NODE_LOST", "NODE_NOT_READY", "OVERTAKEN", "POOL_NOT_GROWING", "PREEMPTION", "RESERVED"];
+const CONTEXT_CODES = ["AWAITING_NODE", "MAINTENANCE", "NODE_LOST", "NODE_NOT_READY", "OVERTAKEN", "POOL_NOT_GROWING", "PREEMPTION", "RESERVED"];
 const EITHER = new Intl.ListFormat("en", { type: "disjunction" });
 const BOTH = new Intl.ListFormat("en");
 const RELEASES_SHOWN = 5;

@@ -81,8 +81,8 @@ SPECS: Final = (
             Variant(
                 "duration_ms",
                 (
-                    "capacity is free on {nodes_able} nodes, but a reservation or a planned start "
-                    "needs it before this request would end"
+                    "capacity is free on {nodes_able} nodes, but a reservation, maintenance or a planned "
+                    "start needs it before this request would end"
                 ),
                 "set a duration that ends before then",
             ),
@@ -90,6 +90,16 @@ SPECS: Final = (
                 "nodes",
                 "not enough nodes are free throughout the window: {members} requested, {nodes_able} free",
                 "reserve less, or choose another time",
+            ),
+            Variant(
+                "name",
+                "cannot change the reservation in place: other work or reservations need the {subject}",
+                "add less, or book a second reservation",
+            ),
+            Variant(
+                "start_ms",
+                "waiting requests of a higher priority need the capacity during this window",
+                "choose a later start, or a priority as high as theirs",
             ),
             Variant(
                 "extension_ms",

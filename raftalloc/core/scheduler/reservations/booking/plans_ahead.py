@@ -2,16 +2,16 @@
 
 A stream of reservations could otherwise starve that work. A reservation respects:
 
-- The plan of an overdue request. With the rule `ranked_holds`, also that of a request of a higher priority
-  that has waited for an ageing interval.
-- With the rule `booking_precedence`, any request's claim.
+- The plan of an overdue request, and with the rule `booking_precedence` any request's claim. These count
+  only if the request's priority is at least the reservation's.
+- With the rule `booking_turns`, every request of a higher priority (see `backlog`). Rules 4 respect only
+  the plans of those that have waited for an ageing interval.
 - The wait holds and wait claims that `waits.holds_ahead` selects.
-
-The first two count only if the request's priority is at least the reservation's. Below, `_plans` holds
-the first two sorts and `_wait_holds` the third.
 """
 
 from __future__ import annotations
+
+from functools import cached_property
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import Reserve
@@ -23,6 +23,7 @@ from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.backfill.planned_quota import find_conflict
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.order.ranking import is_overdue
+from raftalloc.core.scheduler.reservations.booking.backlog import Backlog
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -36,16 +37,49 @@ class PlansAhead:
     `owner_id` is the ID of the reservation or its template. A lower ID wins a tie with a wait.
     """
 
-    def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
+    def __init__(
+        self, state: State, command: Reserve, owner_id: int, *, with_backlog: bool = True
+    ) -> None:
         self._state = state
         self._command = command
         self._wait_holds = waits.holds_ahead(state, command.priority, owner_id)
         plans = work.counted(state.planned_starts.by_id.values(), 3)
-        self._plans = [plan for plan in plans if _goes_first(state, plan, command.priority)]
+        self._stored = [plan for plan in plans if _goes_first(state, plan, command.priority)]
+        # A series keeps its windows against the requests that arrive after it.
+        template = state.templates.by_id.get(owner_id)
+        self._last_index = template.index if template and template.event.cron else state.index
+        self._with_backlog = with_backlog and state.rules.booking_turns
+
+    def _is_in_backlog(self, pending: PendingRequest) -> bool:
+        is_higher = pending.queued.priority > self._command.priority
+        is_older = pending.index <= self._last_index
+        return self._with_backlog and is_higher and is_older and not pending.queued.reservation_id
+
+    @cached_property
+    def _backlog(self) -> Backlog:
+        queue = self._state.queue
+        has_higher = self._with_backlog and (queue.buckets.priority > self._command.priority).any()
+        requests = work.counted(queue.requests.values() if has_higher else (), 1)
+        return Backlog(self._state, list(filter(self._is_in_backlog, requests)), self._stored)
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._backlog.plans or self._backlog.closed_until_ms)
+
+    @cached_property
+    def _plans(self) -> list[PlannedStart]:
+        return self._stored + self._backlog.plans
+
+    def _until_ms(self, plan: PlannedStart) -> int:
+        """Return the time until which a plan keeps reservations away."""
+        if not self._is_in_backlog(self._state.queue.requests[plan.event.request_id]):
+            return _until_ms(self._state, plan)
+        # Without a duration, or behind work that has none, it needs the capacity indefinitely.
+        return plan.event.end_ms if plan.event.end_ms and not plan.kind.expires else FOREVER_MS
 
     def ends_ms(self) -> list[int]:
         """Return the distinct times at which a plan stops mattering, in ascending order."""
-        ends = [_until_ms(self._state, plan) for plan in self._plans]
+        ends = [*map(self._until_ms, self._plans), self._backlog.closed_until_ms]
         return sorted(dict.fromkeys(ends + [hold.event.end_ms for hold in self._wait_holds]))
 
     def subtract_from(self, capacity: FreeCapacity, start_ms: int, end_ms: int) -> FreeCapacity:
@@ -54,6 +88,8 @@ class PlansAhead:
             subtract_plan(self._state, plan, capacity.free, capacity.device_free)
         # `subtract_plans` itself skips the wait holds outside the window.
         waits.subtract_plans(self._state, capacity, self._wait_holds, start_ms, end_ms)
+        if start_ms < self._backlog.closed_until_ms:
+            self._backlog.close_suppliers(capacity)
         return capacity
 
     def victims(self, start_ms: int, end_ms: int) -> list[int]:
@@ -93,7 +129,7 @@ class PlansAhead:
         return [
             plan
             for plan in work.counted(self._plans, 3)
-            if plan.event.start_ms < end_ms and start_ms < _until_ms(self._state, plan)
+            if plan.event.start_ms < end_ms and start_ms < self._until_ms(plan)
         ]
 
 
@@ -112,11 +148,11 @@ def _goes_first(state: State, plan: PlannedStart, priority: int) -> bool:
 def _is_long_ahead(state: State, pending: PendingRequest, priority: int) -> bool:
     """Return whether a request is above a priority, and has waited for an ageing interval."""
     has_waited = 0 < state.queue.settings.ageing_ms <= state.now_ms - pending.queued_ms
-    return state.rules.ranked_holds and pending.queued.priority > priority and has_waited
+    return state.rules.waited_plans_first and pending.queued.priority > priority and has_waited
 
 
 def _until_ms(state: State, plan: PlannedStart) -> int:
-    """Return the time until which a plan keeps reservations away."""
+    """Return the end of a plan outside the backlog."""
     if plan.event.end_ms:
         return plan.event.end_ms
     # The request has no duration. If it has preempted for the capacity, it keeps it indefinitely.

@@ -36,6 +36,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import ALL_NODES, Reserve
+from raftalloc.core.model.events import ReservationMoved
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
@@ -58,6 +59,7 @@ from raftalloc.core.placement.reservations import (
     cordoned_nodes,
     place_reservation,
     reserve_providers,
+    returning_nodes,
     suits_whole,
     window_capacity,
 )
@@ -75,7 +77,7 @@ from raftalloc.core.scheduler.reservations.booking.plans_ahead import PlansAhead
 from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
 from raftalloc.core.scheduler.reservations.booking.series import LaterOccurrences
 from raftalloc.core.state.quotas.tree import NO_LIMIT
-from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.bookings import FOREVER_MS, BookingColumns, join_bookings
 from raftalloc.core.state.reservations.table import RESERVATIONS_MAX, Reservation
 from raftalloc.core.state.root import State
 
@@ -89,6 +91,8 @@ class Plan:
     slots: list[Slot]
     occupied: tuple[list[int], ...] = ()
     """For each slot of a tentative plan, the fleet rows on which work without an end is in its way."""
+    moves: tuple[ReservationMoved, ...] = ()
+    """The reservations that must first move out of its way."""
 
 
 class Planner:
@@ -111,10 +115,12 @@ class Planner:
         self._state = state
         self._command = command
         self._demand = demand
-        self._evictable = evictable
+        self.evictable = evictable
+        self._owner_id = owner_id
+        self._assumed: BookingColumns | None = None
         self._plans_ahead = PlansAhead(state, command, owner_id)
         self._series = LaterOccurrences(state, command, owner_id)
-        self._eligible = eligible_nodes(state, demand)
+        self._eligible = eligible_nodes(state, demand) | returning_nodes(state, demand)
         self._node_count = command.nodes
         if command.nodes == ALL_NODES:
             # With this rule, "all nodes" includes the cordoned ones.
@@ -122,6 +128,22 @@ class Planner:
                 self._eligible = self._eligible | cordoned_nodes(state, demand)
             # At least 1, so that a fleet without suitable nodes gives a rejection, not an empty plan.
             self._node_count = max(self._count_suited(self._eligible), 1)
+
+    def assuming(self, bookings: BookingColumns) -> Planner:
+        """Return a planner that counts these bookings against capacity. Negative ones free it."""
+        planner = self._copy()
+        planner._assumed = bookings
+        return planner
+
+    def _copy(self) -> Planner:
+        planner = copy(self)
+        vars(planner).pop("_by_model", None)  # Those would not have the copy's changes.
+        return planner
+
+    def end_ms(self, start_ms: int) -> int:
+        """Return the end of a window that has the requested duration."""
+        duration_ms = self._command.duration_ms
+        return start_ms + duration_ms if duration_ms else FOREVER_MS
 
     def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
         """Plan the window from `start_ms`, which by default has the requested duration.
@@ -153,12 +175,11 @@ class Planner:
     def _plan(self, start_ms: int, end_ms: int, *, may_grow: bool) -> Plan | Rejection:
         state = self._state
         command = self._command
-        if not end_ms:
-            end_ms = start_ms + command.duration_ms if command.duration_ms else FOREVER_MS
+        end_ms = end_ms or self.end_ms(start_ms)
         rejection = (
             check_reservation_limit(state, self._node_count)
             or check_agent_type(state, command.agent_type)
-            or self._check_quota([command.demand] * self._node_count, start_ms, end_ms)
+            or self.check_quota([command.demand] * self._node_count, start_ms, end_ms)
         )
         if rejection is not None:
             return rejection
@@ -174,8 +195,8 @@ class Planner:
             return self.check_satisfiable() or self._shortage(len(slots))
         # The size of whole nodes, and the models of the cards, are known only now.
         if not command.demand or state.kinds.models:
-            demands = [resources for resources, _ in slots] + [self._model_amounts(slots)]
-            rejection = self._check_quota(demands, start_ms, end_ms)
+            demands = [resources for resources, _ in slots] + [self.model_amounts(slots)]
+            rejection = self.check_quota(demands, start_ms, end_ms)
         return rejection or Plan(start_ms, end_ms, slots, occupied)
 
     def earliest(self, from_ms: int) -> Plan | Rejection:
@@ -232,7 +253,7 @@ class Planner:
         nodes = max(self._node_count - new_nodes, 0)
         window = from_ms, command.duration_ms
         starts = possible_starts(
-            state, command.agent_type, self._demand, nodes, window, self._evictable, self._eligible
+            state, command.agent_type, self._demand, nodes, window, self.evictable, self._eligible
         )
         for run in improving_runs(state, starts, command.duration_ms):
             # Within a run, `fits` changes at most once, from false to true.
@@ -288,6 +309,17 @@ class Planner:
             return None
         return checks.to_rejection(self._state, shortfall)
 
+    def blame_backlog(self, rejection: Rejection, start_ms: int, end_ms: int) -> Rejection:
+        """Say so if a window would fit but for the waiting requests of a higher priority."""
+        if rejection.code != rejections.NO_CAPACITY or not self._plans_ahead.has_backlog:
+            return rejection
+        alone = self._copy()
+        alone._plans_ahead = PlansAhead(
+            self._state, self._command, self._owner_id, with_backlog=False
+        )
+        would_fit = isinstance(alone.at(start_ms, end_ms), Plan)
+        return Rejection(rejections.NO_CAPACITY, "start_ms", "") if would_fit else rejection
+
     def _shortage(self, placed: int) -> Rejection:
         """Build the rejection for a window in which only `placed` of the nodes have room."""
         if self._node_count == 1 and self._demand.parts:
@@ -295,7 +327,7 @@ class Planner:
         numbers = (("members", self._node_count), ("nodes_able", placed))
         return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
 
-    def _check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
+    def check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
         """Check the sum of the slots' resources against the quota, and against what plans keep of it."""
         totals = Counter[str]()
         for resources in work.counted(demands, 2):
@@ -308,12 +340,12 @@ class Planner:
             self._tenant,
             parts,
             (start_ms, end_ms),
-            self._evictable,
+            self.evictable,
             self._series.during(start_ms, end_ms),
         )
         return rejection or self._plans_ahead.check_quota(parts, start_ms, end_ms)
 
-    def _model_amounts(self, slots: list[Slot]) -> Vector:
+    def model_amounts(self, slots: list[Slot]) -> Vector:
         """Return what slots count against model kinds. A node yet to be added has its template's cards."""
         state = self._state
         amounts = placed_models(state, (placement for _, placement in slots))
@@ -337,10 +369,10 @@ class Planner:
 
         Preemption and growth are not combined. The result has too few slots if neither suffices.
         """
-        capacity = self._capacity(start_ms, end_ms)
+        capacity = self.capacity(start_ms, end_ms)
         slots = self._place_on(capacity)
-        if len(slots) < self._node_count and len(self._evictable):
-            displacing = self._place_on(self._capacity(start_ms, end_ms, self._evictable))
+        if len(slots) < self._node_count and len(self.evictable):
+            displacing = self._place_on(self.capacity(start_ms, end_ms, self.evictable))
             if len(displacing) == self._node_count:
                 return displacing
         if len(slots) < self._node_count and may_grow and self._addable_nodes():
@@ -349,14 +381,22 @@ class Planner:
 
     def place_after(self, start_ms: int, end_ms: int, ended: Column) -> list[Slot]:
         """Place all nodes or none, supposing that these allocation rows have ended."""
-        slots = self._place_on(self._capacity(start_ms, end_ms, np.union1d(ended, self._evictable)))
+        slots = self._place_on(self.capacity(start_ms, end_ms, np.union1d(ended, self.evictable)))
         return slots if len(slots) == self._node_count else []
+
+    def place_apart(self, capacity: FreeCapacity, count: int, taken: list[int]) -> list[Slot]:
+        """Place up to `count` slots on other nodes than the fleet rows `taken`."""
+        planner = self._copy()
+        planner._node_count = count
+        planner._eligible = self._eligible.copy()
+        planner._eligible[[row for row in taken if row >= 0]] = False
+        return planner._place_on(capacity)
 
     def _occupied_rows(
         self, slots: list[Slot], start_ms: int, end_ms: int
     ) -> tuple[list[int], ...]:
         """Return, for each slot, the fleet rows that lack room unless work without an end finishes."""
-        capacity = self._capacity(start_ms, end_ms, self._evictable)
+        capacity = self.capacity(start_ms, end_ms, self.evictable)
         occupied = []
         for resources, placement in work.counted(slots, 10):
             short = []
@@ -375,9 +415,11 @@ class Planner:
             occupied.append(sorted(dict.fromkeys(short), key=self._state.fleet.is_node.item))
         return tuple(occupied)
 
-    def _capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
+    def capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
         """Return the capacity free throughout a window, if the allocation rows `ended` are gone."""
         expected = self._series.during(start_ms, end_ms)
+        if self._assumed is not None:
+            expected = self._assumed if expected is None else join_bookings(expected, self._assumed)
         window = partial(window_capacity, self._state, start_ms, end_ms, expected=expected)
         capacity = window(ended=ended)
         victims = self._plans_ahead.victims(start_ms, end_ms)
