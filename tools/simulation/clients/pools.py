@@ -14,6 +14,7 @@ from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
     CancelReservation,
+    Drain,
     MergeNode,
     Origin,
     RegisterNode,
@@ -116,7 +117,7 @@ class PoolCaller(Caller):
 
 
 class Planner(PoolCaller):
-    """Makes, triggers and draws from reservations, and changes the pools' nodes and tenants."""
+    """Makes, triggers and draws from reservations, books maintenance, and changes the pools."""
 
     def __init__(self, world: World, name: str, think_seconds: float) -> None:
         super().__init__(world, name, think_seconds)
@@ -145,7 +146,28 @@ class Planner(PoolCaller):
         if roll < 0.57:
             tenants = rng.choice((("audit",), ("audit-eu",), ("audit", "risk")))
             return SetPool("secure", ANY_VERSION, dedicated_to=tenants)
+        if roll < 0.59 and self._now_ms:
+            start_ms = self._now_ms + rng.randrange(300, 3_000)
+            return Drain(rng.choice(tuple(MEMBERS)), 0, rng.happens(0.7), start_ms, 1_000)
+        if roll < 0.67:
+            return self._reserve_named()
         return self._allocate()
+
+    def _reserve_named(self) -> Reserve:
+        """Book this caller's named reservation, or change its size and end."""
+        rng = self._rng
+        return Reserve(
+            self._name,
+            "risk",
+            "plan",
+            CRITICAL,
+            (("cpu", rng.choice((1_000, 2_000))),),
+            start_ms=0,
+            duration_ms=rng.randrange(2_000, 9_000),
+            pool="shared",
+            shared_with=("risk",),
+            name=self._name,
+        )
 
     def _tenant_and_pool(self) -> tuple[str, str]:
         rng = self._rng

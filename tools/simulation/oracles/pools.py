@@ -113,7 +113,8 @@ class IsolationOracle:
 
     def check_bookings(self, bookings: Iterable[ev.ReservationMade]) -> None:
         for booking in bookings:
-            self._check(f"reservation {booking.reservation_id}", booking)
+            if not booking.maintenance:
+                self._check(f"reservation {booking.reservation_id}", booking)
 
     def _check(self, subject: str, holder: ev.Granted | ev.ReservationMade) -> None:
         for node_id in holder.suppliers:
@@ -143,6 +144,7 @@ class GuaranteeOracle:
             case ev.Granted():
                 self.grants[event.allocation_id] = event
                 self._counts["drawn"] += bool(event.reservation_id)
+                self._check_in_service(event)
             case ev.Resized():
                 grant = self.grants[event.allocation_id]
                 self.grants[event.allocation_id] = replace(grant, demand=event.demand)
@@ -161,6 +163,9 @@ class GuaranteeOracle:
                 self.bookings[event.reservation_id] = event
             case ev.ReservationMoved():
                 self._bind(event.reservation_id, event.node_id, event.suppliers)
+            case ev.ReservationChanged():
+                self.bookings[event.reservation_id] = event.of(self.bookings[event.reservation_id])
+                self._counts["changed"] += 1
             case ev.ReservationAtRisk():
                 if event.reason == ev.OVERBOOKED:
                     raise Violation("guarantee", f"{event.reservation_id} loses {event.node_id}")
@@ -172,10 +177,15 @@ class GuaranteeOracle:
                 booking = self.bookings.pop(event.reservation_id)
                 self._open.discard(event.reservation_id)
                 is_early = not 0 < booking.end_ms <= at_ms
-                if is_early and event.reason not in (ev.CANCELLED, ev.UNUSED):
+                if is_early and event.reason not in (ev.CANCELLED, ev.UNUSED, ev.REPLACED):
                     raise Violation(
                         "guarantee", f"{event.reservation_id} ends early: {event.reason}"
                     )
+
+    def _check_in_service(self, grant: ev.Granted) -> None:
+        for booking in map(self.bookings.__getitem__, self._open):
+            if booking.maintenance and booking.node_id == grant.node_id:
+                raise Violation("guarantee", f"{grant.allocation_id} starts during maintenance")
 
     def _bind(self, reservation_id: int, node_id: str, suppliers: tuple[str, ...]) -> None:
         booking = self.bookings[reservation_id]
@@ -187,7 +197,7 @@ class GuaranteeOracle:
             is_open = reservation_id in self._open
             if is_open != (booking.start_ms <= at_ms) or 0 < booking.end_ms <= at_ms:
                 raise Violation("guarantee", f"{reservation_id} misses an edge of its window")
-            if is_open and booking.node_id:
+            if is_open and booking.node_id and not booking.maintenance:
                 taken.setdefault(booking.node_id, Counter()).update(dict(booking.demand))
         for allocation_id, grant in self.grants.items() if taken else ():
             if grant.node_id in taken and allocation_id not in self._under_notice:
