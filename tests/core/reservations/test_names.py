@@ -45,7 +45,7 @@ def test_a_change_reuses_its_own_capacity_and_keeps_the_id_and_waiting_draws():
     assert booked(harness) == [(2 * HOUR, 8)]
     harness.advance(HOUR)
     assert len(harness.live_grants()) == 1
-    assert code_of(harness.submit(named(cpu=2))) == rejections.RESERVATION_IN_USE
+    assert code_of(harness.submit(named(cpu=8, priority=1))) == rejections.RESERVATION_IN_USE
 
 
 @pytest.mark.parametrize("now_ms", [2000, HOUR + 1])

@@ -236,6 +236,7 @@ COMMANDS: tuple[Command, ...] = (
     costs.SetPrices((), (costs.TokenPrice("llm", costs.LIST, 0, source="openai"),), "USD"),
     commands.AdjustSpending("team", "cost", -5, "mistyped price", "w"),
     commands.Prioritize(7, commands.CRITICAL),
+    commands.Drain("n1", start_ms=1_800_000_000_000, duration_ms=60_000),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
