@@ -49,6 +49,7 @@ from raftalloc.core.model.events import (
     QuotaSet,
     Renewed,
     ReservationAtRisk,
+    ReservationChanged,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
@@ -298,6 +299,13 @@ class Ledger:
                 self._apply_quota_event(event)
             case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
                 self._apply_reservation_event(event)
+            case ReservationChanged() if event.reservation_id in self._booked:
+                booked = self._booked[event.reservation_id]
+                self._booked[event.reservation_id] = event.of(booked)
+                if (undrawn := self._undrawn.get(event.reservation_id)) is not None:
+                    undrawn.update(dict(event.demand))
+                    undrawn.subtract(dict(booked.demand))
+                self._move_reservation(event.reservation_id, event.suppliers)
             case ReservationAtRisk():
                 before = self._booked[event.reservation_id].suppliers
                 suppliers = tuple("" if each == event.node_id else each for each in before)
@@ -310,7 +318,7 @@ class Ledger:
     ) -> None:
         reservation_id = event.reservation_id
         match event:
-            case ReservationMade():
+            case ReservationMade() if not event.maintenance:
                 self.add_reservation(event)
             case ReservationMoved():
                 booked = self._booked[reservation_id]
@@ -318,7 +326,7 @@ class Ledger:
                 if undrawn := self._undrawn.get(reservation_id):
                     undrawn.subtract(dict(event.reduced_by))
                 self._move_reservation(reservation_id, event.suppliers)
-            case ReservationOpened():
+            case ReservationOpened() if reservation_id in self._booked:
                 self.open_reservation(reservation_id)
             case ReservationEnded():
                 self._close_reservation(reservation_id)

@@ -64,6 +64,21 @@ def test_drain_counts_moving_and_staying_allocations(run, embedded):
     run(scenario())
 
 
+def test_maintenance_window_keeps_long_work_away_until_it_is_cancelled(run, embedded):
+    async def scenario():
+        async with embedded() as manager:
+            await manager.register_node("n1", {"cpu": 8})
+            window_id = await manager.drain("n1", start_time="+1h", duration="4h")
+            (node,) = (await manager.client.fleet.list_nodes(fleet_pb2.ListNodesRequest())).nodes
+            assert [each.reservation_id for each in node.maintenance] == [window_id]
+            long_work = ResourceRequest(agent_id="a", resources={"cpu": 1}, duration="2h")
+            assert "maintenance" in (await manager.allocate_resources(long_work)).reason
+            await manager.terminate(window_id, reason="postponed")
+            assert (await manager.allocate_resources(long_work)).node_id == "n1"
+
+    run(scenario())
+
+
 def test_rejected_migration_is_explained(run, embedded):
     async def scenario():
         async with embedded() as manager:

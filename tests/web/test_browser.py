@@ -261,6 +261,11 @@ def test_node_actions_need_confirmation_and_the_time_control_shows_the_past(site
     main.get_by_role("button", name="Uncordon").click()
     site.confirm("Uncordon", "accepts allocations again")
     expect(state).to_have_text("ready")
+    main.get_by_role("button", name="Maintenance").click()
+    site.confirm("Schedule", "is booked as reservation", Start="+30d", Duration="4h")
+    main.get_by_role("link", name="for 4h").click()
+    main.get_by_role("row", name="maintenance").get_by_role("button", name="Cancel").click()
+    site.confirm("Cancel reservation", "is cancelled")
 
     at = datetime.fromtimestamp(cordoned_ms / 1000, UTC).isoformat(timespec="milliseconds")
     expect(site.visit("fleet", at=at).locator(".summary")).to_contain_text("1 cordoned")

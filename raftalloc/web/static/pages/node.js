@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { count, percent, sortKinds } from "../format.js";
+import { count, duration, percent, sortKinds } from "../format.js";
 import { queryAt } from "../store.js";
 import { nodeActions } from "../widgets/actions.js";
 import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, panel } from "../widgets/layout.js";
@@ -47,7 +47,10 @@ function details(node) {
     ["Pool", pool && link("fleet", { pool }, pool)],
     ["Heartbeats", node.static ? "none (static)" : "required"],
     ["Drain deadline", fullTime(node.drain_deadline_ms)],
-    ...node.maintenance.map(({ reservation_id, start_ms, end_ms }) => ["Maintenance", link("reservations", { q: reservation_id }, `${fullTime(start_ms)} to ${fullTime(end_ms)}`)]),
+    ...node.maintenance.map(({ reservation_id, start_ms, end_ms }) => [
+      "Maintenance",
+      [fullTime(start_ms), " ", link("reservations", { q: reservation_id }, `for ${duration(end_ms - start_ms)}`)],
+    ]),
     ["Attributes", chips(attributes)],
     ["Taints", chips(node.taints)],
     ["Soft taints", chips(node.soft_taints)],

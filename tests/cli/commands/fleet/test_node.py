@@ -77,6 +77,31 @@ def test_drain_deadline_uses_the_cluster_clock(fake_cluster, raftalloc):
     assert fake_cluster.only_request("Drain").deadline_ms == ahead + 600_000
 
 
+def test_maintenance_window_says_how_to_cancel_it(fake_cluster, raftalloc):
+    fake_cluster.respond("Utilization", usage_pb2.UtilizationResponse())
+    fake_cluster.respond("Drain", fleet_pb2.NodeChangeResponse(reservation_id=7))
+    result = raftalloc("node", "drain", "n-1", "--start", "2127-01-09T08:00Z", "--duration", "4h")
+    sent = fake_cluster.only_request("Drain")
+    assert (sent.start_ms, sent.duration_ms) == (4_955_155_200_000, 4 * 3_600_000)
+    assert "reservation cancel 7" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("--start +1h", "--duration"),
+        ("--duration 0", "--duration"),
+        ("--duration 1h --deadline 10m", "--deadline"),
+        ("--duration 1h --follow", "--follow"),
+    ],
+)
+def test_conflicting_drain_options_are_named(fake_cluster, raftalloc, options, named):
+    fake_cluster.respond("Utilization", usage_pb2.UtilizationResponse())
+    result = raftalloc("node", "drain", "n-1", *options.split())
+    assert result.exit_code == Exit.USAGE
+    assert named in result.stderr
+
+
 def test_show_of_an_unknown_node_fails(fake_cluster, raftalloc):
     fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
     result = raftalloc("node", "show", "n-9")
