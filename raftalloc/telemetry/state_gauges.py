@@ -21,10 +21,11 @@ from raftalloc.core.model.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttle import SLOTS
-from raftalloc.core.query.reservations import ids_at_risk
+from raftalloc.core.query.reservations import unserved_from_ms
 from raftalloc.core.query.table_sizes import table_sizes
 from raftalloc.core.query.throttle import most_used
 from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.telemetry.gauge_tables import GaugeTable
 
 if TYPE_CHECKING:
@@ -176,9 +177,14 @@ def _rate_limit_rows(scrape: Scrape) -> Iterator[Row]:
                 yield labels, (rate.amount * 1000 / rate.period_ms, available)
 
 
+def _booked(scrape: Scrape) -> Iterator[Reservation]:
+    """Yield the reservations, without the maintenance windows."""
+    reservations = work.counted(scrape.state.reservations.by_id.values(), 2)
+    return (each for each in reservations if not each.event.maintenance)
+
+
 def _reservation_rows(scrape: Scrape) -> Iterator[Row]:
-    reservations = scrape.state.reservations.by_id.values()
-    is_open = {each.group_id: each.open for each in work.counted(reservations, 1)}
+    is_open = {each.group_id: each.open for each in _booked(scrape)}
     counts = Counter(is_open.values())
     yield ("open",), (counts[True],)
     yield ("upcoming",), (counts[False],)
@@ -186,15 +192,14 @@ def _reservation_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _reservation_kind_rows(scrape: Scrape) -> Iterator[Row]:
     booked = Counter[tuple[str, str]]()
-    for reservation in work.counted(scrape.state.reservations.by_id.values(), 2):
+    for reservation in _booked(scrape):
         for kind, amount in reservation.event.demand:
             booked["open" if reservation.open else "upcoming", kind] += amount
     return ((labels, (amount,)) for labels, amount in booked.items())
 
 
 def _risk_rows(scrape: Scrape) -> Iterator[Row]:
-    by_id = scrape.state.reservations.by_id
-    if starts := [by_id[each].event.start_ms for each in ids_at_risk(scrape.state)]:
+    if starts := unserved_from_ms(scrape.state).values():
         yield (), (max(min(starts) - scrape.now_ms, 0) / 1000,)
 
 

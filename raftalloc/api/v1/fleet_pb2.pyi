@@ -341,20 +341,24 @@ class MaintenanceWindow(_message.Message):
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     START_MS_FIELD_NUMBER: _builtins.int
     END_MS_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
     reservation_id: _builtins.int
     """The reservation that holds the node."""
     start_ms: _builtins.int
     end_ms: _builtins.int
+    open: _builtins.bool
+    """Whether it has begun."""
     def __init__(
         self,
         *,
         reservation_id: _builtins.int = ...,
         start_ms: _builtins.int = ...,
         end_ms: _builtins.int = ...,
+        open: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "reservation_id", b"reservation_id", "start_ms", b"start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "open", b"open", "reservation_id", b"reservation_id", "start_ms", b"start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -243,8 +243,7 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
     ids = state.allocations.ids_on_supplier(row)
-    booked = state.reservations.on_supplier(command.node_id)
-    reservations = [each for each in booked if not each.event.maintenance]
+    reservations = state.reservations.booked_on(command.node_id)
     if (ids or reservations) and not command.force:
         numbers = (("allocations", len(ids)), ("reservations", len(reservations)))
         return Rejection(rejections.NODE_IN_USE, "node_id", command.node_id, numbers)

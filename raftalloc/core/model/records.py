@@ -158,7 +158,7 @@ class Node:
 
     `devices` has (model, used units) per GPU. `measured` is the reported utilization per kind, in
     thousandths. `throttled` has the exceeded threshold per kind, in percent. `maintenance` has the ID,
-    start and end of each window.
+    start and end of each window, and whether it is open.
     """
 
     node_id: str
@@ -181,7 +181,7 @@ class Node:
     overrides: tuple[str, ...] = ()
     moved: bool = False
     busy_devices: tuple[int, ...] = ()
-    maintenance: tuple[tuple[int, int, int], ...] = ()
+    maintenance: tuple[tuple[int, int, int, bool], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

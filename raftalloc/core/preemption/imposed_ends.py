@@ -113,6 +113,7 @@ def _follow(state: State, row: int, limit: Limit) -> Iterator[Event]:
     """Give, move or withdraw an allocation's notice, and move its end."""
     get = state.allocations.get
     is_due = limit.reservation_id and limit.until_ms <= _notice_horizon_ms(state)
+    is_due = is_due and not 0 < get(row, "migrate_ms") <= limit.until_ms  # It will have moved.
     has_notice = has_reservation_notice(state, row)
     end_ms = limit.until_ms
     if is_due and not get(row, "preempt_ms"):

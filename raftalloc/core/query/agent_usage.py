@@ -95,7 +95,7 @@ def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTota
     for reservation in state.reservations.by_id.values():
         booking = reservation.event
         row = state.quotas.row(booking.agent_type)
-        if not reservation.open or row not in subtree:
+        if not reservation.open or booking.maintenance or row not in subtree:
             continue
         amounts = totals.entry(booking.agent_id, row).amounts
         remaining = state.kinds.columns(tuple(reservation.remaining.items()))

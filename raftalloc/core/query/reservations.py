@@ -86,17 +86,24 @@ def templates(state: State, *, workflow_id: str = "") -> list[TemplateView]:
 
 
 def count_at_risk(state: State) -> int:
-    return len(ids_at_risk(state))
+    return len(unserved_from_ms(state))
 
 
-def ids_at_risk(state: State) -> list[int]:
-    """Return the reservations at risk, except upcoming ones that an elastic pool will serve."""
-    by_id = state.reservations.by_id
-    return [
-        reservation_id
-        for reservation_id, risk in state.reservations.at_risk.items()
-        if risk.reason != AWAITING_NODE or by_id[reservation_id].open
-    ]
+def unserved_from_ms(state: State) -> dict[int, int]:
+    """Return the time from which each reservation at risk lacks its place, by ID.
+
+    Upcoming ones that an elastic pool will serve are left out.
+    """
+    table = state.reservations
+    times = {}
+    for node_id in work.counted(table.maintenance_suppliers(), 5):
+        for window in reversed(table.maintenance_on(node_id)):
+            for rival in table.in_way_of(window):
+                times[rival.event.reservation_id] = window.event.start_ms
+    for reservation_id, risk in table.at_risk.items():
+        if risk.reason != AWAITING_NODE or table.by_id[reservation_id].open:
+            times[reservation_id] = table.by_id[reservation_id].event.start_ms
+    return times
 
 
 def count_unbooked(state: State) -> int:
@@ -149,6 +156,6 @@ def _find_risk(state: State, found: stored.Reservation) -> tuple[str, str]:
         return risk.reason, risk.node_id
     for supplier in () if event.maintenance else found.supplier_ids():
         for window in state.reservations.maintenance_on(supplier):
-            if window.event.start_ms < found.until_ms and event.start_ms < window.until_ms:
+            if found.overlaps(window.event.start_ms, window.until_ms):
                 return MAINTENANCE, supplier
     return "", ""

@@ -346,7 +346,7 @@ def _node_record(state: State, row: int) -> Node:
         static=event.static,
         deadline_ms=0 if fleet.returns_ms(row) else fleet.deadlines_ms[row],
         maintenance=tuple(
-            (window.event.reservation_id, window.event.start_ms, window.event.end_ms)
+            (window.event.reservation_id, window.event.start_ms, window.event.end_ms, window.open)
             for window in state.reservations.maintenance_on(event.node_id)
         ),
         allocations=fleet.allocations[row],

@@ -302,8 +302,10 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
         overrides=record.overrides,
         moved=record.moved,
         maintenance=[
-            fleet_pb2.MaintenanceWindow(reservation_id=number, start_ms=start_ms, end_ms=end_ms)
-            for number, start_ms, end_ms in record.maintenance
+            fleet_pb2.MaintenanceWindow(
+                reservation_id=number, start_ms=start_ms, end_ms=end_ms, open=is_open
+            )
+            for number, start_ms, end_ms, is_open in record.maintenance
         ],
     )
 

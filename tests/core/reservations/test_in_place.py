@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, SetQueue
+from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, Renew, SetQueue
 from raftalloc.core.model.events import (
     Detached,
     Ended,
@@ -133,6 +133,27 @@ def test_a_larger_reservation_preempts_lower_priorities():
     victim = harness.submit(allocate("other", cpu=8, priority=LOW)).subject
     harness.submit(named(cpu=12))
     assert harness.values(Preempting, "allocation_id") == [victim]
+
+
+def test_a_larger_open_reservation_does_not_count_on_preemption_for_its_quota():
+    harness = in_use(SetQueue(preemption=LOWER_PRIORITY), node("n1", cpu=32), quota("a", cpu=16))
+    harness.submit(allocate(cpu=8, priority=LOW))
+    assert code_of(harness.submit(named(cpu=16))) == QUOTA_EXCEEDED
+
+
+def test_a_rejected_change_keeps_the_added_nodes_in_the_reservation():
+    harness = Harness(*(node(name, cpu=8) for name in "abc"), named())
+    harness.submit(named(nodes=3), reserve("b", cpu=8, start_ms=2 * HOUR, duration_ms=HOUR))
+    assert code_of(harness.submit(named(nodes=3, duration_ms=3 * HOUR))) == NO_CAPACITY
+    assert harness.submit(draw(cpu=8, count=3, gang=True)).status == GRANTED
+
+
+def test_a_shortened_window_takes_no_extension_from_an_unnamed_draw():
+    harness = Harness(node("n0", cpu=16), named(shared_with=("b",)))
+    held = harness.submit(allocate("b", cpu=4, duration_ms=10 * MINUTE))
+    harness.submit(Renew(held.subject, held.token, "b", extension_ms=40 * MINUTE))
+    shorter = named(shared_with=("b",), duration_ms=20 * MINUTE)
+    assert code_of(harness.submit(shorter)) == RESERVATION_IN_USE
 
 
 def test_kinds_and_gpus_are_added_beside_those_in_use():

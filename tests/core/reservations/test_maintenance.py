@@ -5,12 +5,15 @@ import pytest
 from raftalloc.core.model.commands import (
     ALL_NODES,
     CRITICAL,
+    LOW,
+    LOWER_PRIORITY,
     CancelReservation,
     Cordon,
     Drain,
     MarkLost,
     MarkReturned,
     RemoveNode,
+    SetQueue,
     TakeLead,
     Uncordon,
 )
@@ -24,6 +27,7 @@ from raftalloc.core.model.events import (
     Ended,
     Granted,
     Migrating,
+    NodeContactChanged,
     Preempting,
     Queued,
     ReservationAtRisk,
@@ -102,6 +106,30 @@ def test_remaining_work_migrates_shortly_before_the_start():
     assert [at_ms for at_ms, _ in harness.timed_events(Migrating)] == [START - 5 * MINUTE]
     assert harness.values(Ended, "reason")[-1] == MIGRATED
     assert [grant.node_id for grant in harness.live_grants()] == ["n1"]
+
+
+def test_work_that_started_in_front_of_the_window_migrates_and_loses_its_end():
+    harness = one_node(window(), allocate(cpu=2, lease_ttl_ms=2 * DAY), node("n1", cpu=8))
+    harness.advance_to(END)
+    assert harness.values(Ended, "reason") == [MIGRATED]
+    assert not harness.events(Preempting)
+    assert [grant.node_id for grant in harness.live_grants()] == ["n1"]
+
+
+def test_a_distant_window_preempts_nothing_for_the_reservation_in_its_way():
+    standing = reserve(cpu=8, priority=CRITICAL, start_ms=0, duration_ms=0)
+    harness = one_node(SetQueue(preemption=LOWER_PRIORITY), standing, node("n1", cpu=8))
+    harness.submit(allocate("b", cpu=8, priority=LOW, duration_ms=2 * HOUR), window())
+    assert reservations.unserved_from_ms(harness.state) == {1: START}
+    harness.advance_to(4 * HOUR)
+    assert not harness.events(Preempting)
+    assert harness.values(ReservationMoved, "node_id") == ["n1"]
+
+
+def test_the_loss_of_a_node_is_recorded_again_when_its_window_opens():
+    harness = one_node(window(), MarkLost("n0"))
+    harness.advance_to(START)
+    assert harness.values(NodeContactChanged, "lost") == [True]
 
 
 def test_in_place_preempts_instead_of_migrating():
@@ -231,7 +259,7 @@ def test_a_window_replaces_one_that_it_overlaps_and_a_repeat_changes_nothing():
     harness.advance_to(END)
     (record,) = views.nodes(harness.state)
     assert record.state == CORDONED
-    assert [times for _, *times in record.maintenance] == [
+    assert [times for _, *times, _ in record.maintenance] == [
         [START, START + 6 * HOUR],
         [2 * DAY, 2 * DAY + 4 * HOUR],
     ]

@@ -6,7 +6,7 @@ from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import NO_CAPACITY
 from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.model.rules import RULES_4
-from tests.core.support.commands import allocate, code_of, node, reserve
+from tests.core.support.commands import allocate, code_of, node, provider, reserve
 from tests.core.support.harness import DAY, HOUR, Harness
 
 
@@ -72,6 +72,12 @@ def test_a_booking_changes_its_gpu_on_the_same_node():
     assert harness.values(ReservationMoved, "devices") == [(("1", 1000),)]
 
 
+def test_a_provider_is_not_overbooked_by_a_booking_that_changes_its_node():
+    harness = Harness(*nodes(2), provider("db", db_connections=10))
+    harness.submit(tomorrow(cpu=4, db_connections=5), tomorrow(db_connections=5))
+    assert code_of(harness.submit(tomorrow("n0", cpu=8, db_connections=5))) == NO_CAPACITY
+
+
 def test_a_booking_does_not_move_ahead_of_a_waiting_request():
     on_n1 = (Constraint("node_id", IN, ("n1",)),)
     harness = Harness(*nodes(2), tomorrow(cpu=4, priority=LOW))
@@ -79,7 +85,7 @@ def test_a_booking_does_not_move_ahead_of_a_waiting_request():
     harness.submit(
         allocate(cpu=8, duration_ms=DAY, wait_ms=DAY, constraints=on_n1, priority=CRITICAL)
     )
-    assert code_of(harness.submit(tomorrow("n0", cpu=8))) == NO_CAPACITY
+    assert code_of(harness.submit(tomorrow("n0", cpu=8, priority=CRITICAL))) == NO_CAPACITY
 
 
 def test_an_earliest_window_and_an_occurrence_move_bookings_too():

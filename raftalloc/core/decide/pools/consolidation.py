@@ -86,7 +86,7 @@ def _consolidate(
 
 
 def _has_reservations(state: State, row: int) -> bool:
-    return bool(state.reservations.on_supplier(state.fleet.ids[row]))
+    return bool(state.reservations.booked_on(state.fleet.ids[row]))
 
 
 def _current_turn(state: State, rows: list[int]) -> list[int]:
@@ -111,7 +111,7 @@ def _select_targets(state: State, elastic: list[int], source: int) -> Mask:
 def _move_reservations(state: State, pool: PoolSet, row: int) -> Iterator[ReservationMoved]:
     """Move a node's reservations to fixed nodes, earliest first, until one has to keep the node."""
     reservations = sorted(
-        state.reservations.on_supplier(state.fleet.ids[row]),
+        state.reservations.booked_on(state.fleet.ids[row]),
         key=lambda reservation: (reservation.event.start_ms, reservation.rank()),
     )
     for reservation in work.counted(reservations):

@@ -180,14 +180,14 @@ def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
 def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surplus: int) -> str:
     """Return why a node whose cooldown is over should go, or an empty string."""
     fleet = state.fleet
-    if fleet.is_lost(row):
+    if fleet.is_lost(row) and not fleet.returns_ms(row):  # Maintenance may restart it.
         return LOST
     if fleet.states[row] == DRAINING and state.rules.adaptive_scaling:
         return DRAINED
     # An operator has cordoned or drained it, or a waiting gang needs the idle nodes.
     if not fleet.is_ready[row] or size.keeps_idle:
         return ""
-    if state.reservations.on_supplier(fleet.ids[row]):
+    if state.reservations.booked_on(fleet.ids[row]):
         # The node is not in use, so its reservations are distant: they start more than
         # `startup_ms + cooldown_ms` from now, and a new node could serve them. The pool must be able to
         # order that node. With `max_nodes` 4, a total of 4 drops to 3 and leaves room for the order, but

@@ -74,24 +74,15 @@ def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
     """
     if not state.rules.guaranteed_reservations:
         return
-    reservations = _ranked_on(state, node_id)
+    reservations = sorted(state.reservations.booked_on(node_id), key=Reservation.rank)
     for reservation in work.counted(reservations, 5):
         if failure := reason or _find_failure(state, reservation, node_id):
             yield from relocate(state, reservation, node_id, failure)
     if reservations:
         yield from _resolve_overbooking(state, node_id)
     # Those that stay may now need victims, for example because the supplier has shrunk.
-    for reservation in state.reservations.on_supplier(node_id):
-        if not reservation.event.maintenance:
-            yield from _preempt(state, reservation)
-
-
-def _ranked_on(state: State, node_id: str) -> list[Reservation]:
-    """Return a supplier's reservations in order of rank, without its maintenance windows."""
-    reservations = state.reservations.on_supplier(node_id)
-    return sorted(
-        (each for each in reservations if not each.event.maintenance), key=Reservation.rank
-    )
+    for reservation in state.reservations.booked_on(node_id):
+        yield from _preempt(state, reservation)
 
 
 def serve_awaiting(state: State, pool: str) -> Events:
@@ -117,7 +108,7 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
         if brief_wait := _give_way(state, reservation):
             yield brief_wait
         elif reservation_id in state.reservations.at_risk:
-            yield from move(state, reservation, _NO_SUPPLIER)
+            yield from _move(state, reservation, _NO_SUPPLIER)
         yield from _verify_suppliers(state, reservation)
         yield from _preempt(state, reservation)
         yield from _update_wait(state, reservation)
@@ -212,8 +203,9 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
     # One row per time. With two kinds and two GPUs, the columns are kind 0, kind 1, GPU 1, GPU 0.
     # So a kind's index is its column, and a GPU's is `~number`: -1 for GPU 0, -2 for GPU 1.
     spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
+    ranked = sorted(state.reservations.booked_on(node_id), key=Reservation.rank)
     footprints = []
-    for reservation in work.counted(_ranked_on(state, node_id)):
+    for reservation in work.counted(ranked):
         event = reservation.event
         needs = {
             state.kinds.column(kind): amount
@@ -242,14 +234,14 @@ def relocate(state: State, reservation: Reservation, node_id: str, reason: str) 
     # Its victims were chosen for the old placement, so their notices are withdrawn.
     for allocation_id in state.allocations.victim_ids(booking.reservation_id):
         yield build_spared_event(state, allocation_id)
-    has_moved = yield from move(state, reservation, node_id)
+    has_moved = yield from _move(state, reservation, node_id)
     if not has_moved:
         yield ReservationAtRisk(
             booking.reservation_id, reason, booking.agent_id, booking.workflow_id, node_id
         )
 
 
-def move(state: State, reservation: Reservation, node_id: str) -> Generator[Event, None, bool]:
+def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Event, None, bool]:
     """Replace one supplier, and return whether that worked.
 
     Try free capacity, then a slightly smaller node, then capacity that it could preempt. Nothing is

@@ -105,6 +105,8 @@ def plan_change(
     dropped = drawn_first[count:]
     if count_draws(state, dropped) or not all(_covers_draws(state, command, each) for each in kept):
         return in_use_rejection(state, command.name, group)
+    if any(_cuts_extension(state, reservation, end_ms) for reservation in kept):
+        return in_use_rejection(state, command.name, group)
     if rejection := check_reservation_limit(state, count - len(group)):
         return rejection
     search = _Search(state, planner, command, kept, end_ms)
@@ -124,6 +126,16 @@ def _covers_draws(state: State, command: Reserve, reservation: Reservation) -> b
         return False
     unreserved = (state.kinds.names[slot] for _, slot in reservation.unreserved if slot >= 0)
     return amounts.keys().isdisjoint(unreserved)
+
+
+def _cuts_extension(state: State, reservation: Reservation, end_ms: int) -> bool:
+    """Return whether an unnamed draw would lose time that its holder added, which only its end records."""
+    get = state.allocations.get
+    rows = state.allocations.by_reservation.get(reservation.event.reservation_id, ())
+    return any(
+        get(row, "shared_draw") and get(row, "ends_ms") > max(end_ms, own_end_ms(state, row))
+        for row in work.counted(rows, 5)
+    )
 
 
 class _Search:
@@ -166,6 +178,8 @@ class _Search:
             after.update(_charges(state, replace(reservation, event=changed.of(reservation.event))))
         for resources, _ in change.added.slots:
             after.update(dict(resources))
+        # Once it is open, a reservation no longer preempts for quota.
+        planner = self._planner.without_preemption() if group[0].open else self._planner
         intervals = (
             (after - before, self._start_ms, min(self._old_end_ms, self._end_ms)),
             (after, self._old_end_ms, self._end_ms),
@@ -173,7 +187,7 @@ class _Search:
         for amounts, from_ms, until_ms in intervals:
             if amounts and from_ms < until_ms:
                 demand = tuple(sorted(amounts.items()))
-                if rejection := self._planner.check_quota([demand], from_ms, until_ms):
+                if rejection := planner.check_quota([demand], from_ms, until_ms):
                     return rejection
         return None
 

@@ -22,6 +22,7 @@ from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.migration.drains import evacuate
 from raftalloc.core.decide.migration.moves import undo_migration
 from raftalloc.core.decide.reservations import guarantees
+from raftalloc.core.decide.reservations.relocation import plan_move
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, Drain, Origin
 from raftalloc.core.model.drains import RETRY_MS
@@ -33,6 +34,7 @@ from raftalloc.core.model.events import (
     REPLACED,
     Event,
     Migrating,
+    NodeContactChanged,
     NodeStateChanged,
     ReservationChanged,
     ReservationChecked,
@@ -71,7 +73,7 @@ def schedule_window(state: State, command: Drain, origin: Origin) -> Decision:
         ):
             return Outcome(DONE, booked.reservation_id)
     for window in state.reservations.maintenance_on(node_id):
-        if _overlaps(window, start_ms, end_ms):
+        if window.overlaps(start_ms, end_ms):
             yield from end_window(state, window, REPLACED)
     reservation_id = state.next_id
     yield ReservationMade(
@@ -119,10 +121,6 @@ def _whole(state: State, row: int) -> tuple[Vector, Vector]:
     return demand, tuple((str(number), DEVICE_UNITS) for number in range(len(node.devices)))
 
 
-def _overlaps(reservation: Reservation, start_ms: int, end_ms: int) -> bool:
-    return reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
-
-
 def _node_id(window: Reservation) -> str:
     return window.event.suppliers[0]
 
@@ -159,7 +157,7 @@ def _next_check_ms(state: State, window: Reservation) -> int:
     """Return the time of the next step, or of a retry if something is still in the way."""
     now_ms = state.now_ms
     times = [_migration_ms(state, window), state.notice_ms(window)]
-    if _rivals(state, window):
+    if state.reservations.in_way_of(window):
         times.append(now_ms + guarantees.retry_delay_ms(state, window.event.start_ms))
     is_occupied = state.allocations.supplier_index.rows(state.fleet.row(_node_id(window)))
     if is_occupied and now_ms >= _migration_ms(state, window):
@@ -167,25 +165,19 @@ def _next_check_ms(state: State, window: Reservation) -> int:
     return min((at_ms for at_ms in times if now_ms < at_ms < window.until_ms), default=0)
 
 
-def _rivals(state: State, window: Reservation) -> list[Reservation]:
-    """Return the other reservations that need the node during a window, in order of rank."""
-    others = work.counted(state.reservations.on_supplier(_node_id(window)), 2)
-    rivals = [
-        other
-        for other in others
-        if not other.event.maintenance and _overlaps(other, window.event.start_ms, window.until_ms)
-    ]
-    return sorted(rivals, key=Reservation.rank)
-
-
 def _clear_reservations(state: State, window: Reservation) -> Iterator[Event]:
+    """Move the reservations in the way. One that opens earlier takes only free capacity until it must go."""
     node_id = _node_id(window)
-    notice_ms = state.notice_ms(window)
-    for rival in work.counted(_rivals(state, window)):
-        if max(rival.event.start_ms, state.now_ms) >= notice_ms:
+    is_migrating = state.now_ms >= _migration_ms(state, window)
+    for rival in work.counted(state.reservations.in_way_of(window)):
+        rival_id = rival.event.reservation_id
+        # Draws stay behind in a move, and would take capacity twice until they end.
+        has_draws = state.allocations.by_reservation.get(rival_id)
+        may_move = (is_migrating or not has_draws) and rival_id not in state.allocations.victims
+        if max(rival.event.start_ms, state.now_ms) >= state.notice_ms(window):
             yield from guarantees.relocate(state, rival, node_id, MAINTENANCE)
-        elif rival.event.reservation_id not in state.allocations.victims:
-            yield from guarantees.move(state, rival, node_id)
+        elif may_move and (moved := plan_move(state, rival, (node_id,))):
+            yield moved
 
 
 def _clear_allocations(state: State, window: Reservation) -> Iterator[Event]:
@@ -196,7 +188,7 @@ def _clear_allocations(state: State, window: Reservation) -> Iterator[Event]:
     deadline_ms = max(start_ms, state.now_ms + (0 if is_on_time else state.queue.settings.grace_ms))
     row = state.fleet.row(_node_id(window))
     if not (window.event.in_place or row in state.fleet.drains):
-        ids = _overstaying_ids(state, row, deadline_ms)
+        ids = _overstaying_ids(state, row, deadline_ms) + _imposed_ids(state, row, start_ms)
         yield from evacuate(state, row, ids, deadline_ms, may_wait=False)
     if state.now_ms >= notice_ms:
         yield from _give_notice(state, window, row, deadline_ms)
@@ -212,6 +204,18 @@ def _overstaying_ids(state: State, supplier: int, deadline_ms: int) -> list[int]
 
     ids = work.counted(allocations.ids_on_supplier(supplier), 3)
     return [each for each in ids if not leaves_in_time(allocations.row(each))]
+
+
+def _imposed_ids(state: State, supplier: int, start_ms: int) -> list[int]:
+    """Return the allocations that end only for a window. `preemption.imposed_ends` gives their notices."""
+    get = state.allocations.get
+    rows = work.counted(state.allocations.supplier_index.rows(supplier), 2)
+    is_ahead = start_ms > state.now_ms
+    return [
+        get(row, "id")
+        for row in rows
+        if is_ahead and get(row, "end_imposed") and get(row, "ends_ms") == start_ms
+    ]
 
 
 def _give_notice(
@@ -249,7 +253,10 @@ def open_window(state: State, window: Reservation) -> Iterator[Event]:
     row = fleet.row(node_id)
     is_in_service = fleet.states[row] in (READY, LOST) or fleet.returns_ms(row)
     if is_in_service and window.until_ms > state.now_ms:
+        was_lost = fleet.states[row] == LOST
         yield NodeStateChanged(node_id, CORDONED, window.until_ms)
+        if was_lost:  # The state no longer shows it.
+            yield NodeContactChanged(node_id, lost=True)
 
 
 def end_window(state: State, window: Reservation, reason: str) -> Iterator[Event]:

@@ -57,8 +57,7 @@ def _plan_with_moves(state: State, planner: Planner, start_ms: int, end_ms: int)
     movable = [
         reservation
         for reservation in work.counted(state.reservations.by_id.values(), 2)
-        if reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
-        if _may_move(state, reservation)
+        if reservation.overlaps(start_ms, end_ms) and _may_move(state, reservation)
     ]
     for _ in range(ATTEMPTS_MAX):
         if not movable:
@@ -155,12 +154,13 @@ class _Arrangement:
         """Keep the neighbours that still fit and move the rest. Return one that fits nowhere, if any."""
         displaced = []
         for reservation in work.counted(self._neighbours):
-            if short := self._short_suppliers(reservation):
-                displaced.append((reservation, short))
+            if self._short_suppliers(reservation):
+                displaced.append(reservation)
             else:
                 self._assume(reservation)
-        for reservation, short in work.counted(displaced):
-            if not self._move(reservation, short):
+        for reservation in work.counted(displaced):
+            # Those that were put back since may have taken its other suppliers too.
+            if not self._move(reservation, self._short_suppliers(reservation)):
                 return reservation
         return None
 
@@ -180,7 +180,8 @@ class _Arrangement:
     def _move(self, reservation: Reservation, leaving: list[str]) -> bool:
         state = self._state
         start_ms = max(reservation.event.start_ms, state.now_ms)
-        capacity = self._planner.assuming(self._assumed).capacity(start_ms, reservation.until_ms)
+        planner = self._planner.assuming(self._assumed).at_most(reservation.event.priority)
+        capacity = planner.capacity(start_ms, reservation.until_ms)
         # Each member of a group needs a node of its own.
         new_nodes = self._new_nodes.setdefault(reservation.group_id, [])
         capacity.free[new_nodes] = 0

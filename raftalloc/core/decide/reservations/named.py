@@ -170,12 +170,13 @@ def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection
 
 def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
     """Yield the events that book the same windows and suppliers again, under new IDs."""
-    group_ids = {0: 0}  # Old to new. A group takes the ID of its first reservation; 0 is no group.
+    group_ids: dict[int, int] = {}  # Old to new. A group takes the ID of its first reservation.
     for new_id, reservation in enumerate(bookings, state.next_id):
+        has_several = len(state.reservations.groups[reservation.group_id].by_id) > 1
         yield replace(
             reservation.event,
             reservation_id=new_id,
-            group_id=group_ids.setdefault(reservation.event.group_id, new_id),
+            group_id=group_ids.setdefault(reservation.group_id, new_id) if has_several else 0,
             start_ms=max(reservation.event.start_ms, state.now_ms),
         )
         # A booking that lacked a supplier still lacks it.

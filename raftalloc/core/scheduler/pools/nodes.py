@@ -173,7 +173,7 @@ def is_in_use(state: State, pool: PoolSet, row: int) -> bool:
     soon_ms = state.now_ms + pool.startup_ms + pool.cooldown_ms
     return any(
         reservation.event.start_ms <= soon_ms or not template_serves(state, pool, reservation)
-        for reservation in work.counted(state.reservations.on_supplier(state.fleet.ids[row]), 10)
+        for reservation in work.counted(state.reservations.booked_on(state.fleet.ids[row]), 10)
     )
 
 

@@ -85,6 +85,9 @@ class Reservation:
         """Return a sort key that puts the highest priority first, then the oldest."""
         return -self.event.priority, self.event.reservation_id
 
+    def overlaps(self, start_ms: int, end_ms: int) -> bool:
+        return self.event.start_ms < end_ms and start_ms < self.until_ms
+
     def has_device(self, node_id: str, device: int) -> bool:
         """Return whether this open reservation is bound to a GPU."""
         return node_id == self.event.node_id and device in self.devices
@@ -427,6 +430,18 @@ class Reservations:
         """Return a supplier's upcoming and open reservations, sorted by ID."""
         ids = *self._upcoming_by_supplier.get(node_id, ()), *self._open_by_supplier.get(node_id, ())
         return [self.by_id[reservation_id] for reservation_id in sorted(ids)]
+
+    def booked_on(self, node_id: str) -> list[Reservation]:
+        """Return `on_supplier` without the maintenance windows."""
+        return [each for each in self.on_supplier(node_id) if not each.event.maintenance]
+
+    def in_way_of(self, window: Reservation) -> list[Reservation]:
+        """Return the reservations that need a node during its maintenance window, in order of rank."""
+        others = work.counted(self.booked_on(window.event.suppliers[0]), 2)
+        overlapping = (
+            each for each in others if each.overlaps(window.event.start_ms, window.until_ms)
+        )
+        return sorted(overlapping, key=Reservation.rank)
 
     def maintenance_on(self, node_id: str) -> list[Reservation]:
         """Return a supplier's maintenance windows, sorted by start time."""

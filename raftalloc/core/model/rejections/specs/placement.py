@@ -99,7 +99,7 @@ SPECS: Final = (
             Variant(
                 "start_ms",
                 "waiting requests of a higher priority need the capacity during this window",
-                "choose a later start, or a priority as high as theirs",
+                "give it a priority as high as theirs, or try again once they have run",
             ),
             Variant(
                 "extension_ms",

@@ -88,6 +88,11 @@ class Backlog:
                 members = members - plan.event.members if plan and not queued.gang else 0
             if members > 0 and self._demands[pending.slot]:
                 self._unplanned[queued.request_id] = members
+        # One that stops waiting before the last of those starts is not expected to start.
+        last_start_ms = max((plan.event.start_ms for plan in self.plans), default=0)
+        for request_id in work.counted(list(self._unplanned), 1):
+            if self._state.queue.requests[request_id].queued.deadline_ms < last_start_ms:
+                del self._unplanned[request_id]
 
     def _plan_start(
         self, forecast: ReleaseForecast, pending: PendingRequest
@@ -110,13 +115,14 @@ class Backlog:
         """
         state = self._state
         member_ms: Counter[int] = Counter()  # By bucket slot.
-        longest_ms = 0
+        longest_ms = last_deadline_ms = 0
         for request_id, members in work.counted(self._unplanned.items(), 2):
             pending = state.queue.requests[request_id]
             if not pending.queued.duration_ms:
                 return FOREVER_MS
             member_ms[pending.slot] += members * pending.queued.duration_ms
             longest_ms = max(longest_ms, pending.queued.duration_ms)
+            last_deadline_ms = max(last_deadline_ms, pending.queued.deadline_ms)
         on_empty_fleet_ms = sum(
             total_ms // max(max_members_when_empty(state, self._demands[slot][0]), 1)
             for slot, total_ms in work.counted(member_ms.items(), 20)
@@ -126,4 +132,5 @@ class Backlog:
         planned_members = max(sum(event.members for event in events), 1)
         at_pace_ms = (max(starts) - min(starts)) * self._unplanned.total() // planned_members
         from_ms = max(starts + [event.end_ms for event in events])
-        return min(from_ms + max(on_empty_fleet_ms, at_pace_ms) + longest_ms, FOREVER_MS)
+        last_start_ms = min(from_ms + max(on_empty_fleet_ms, at_pace_ms), last_deadline_ms)
+        return min(last_start_ms + longest_ms, FOREVER_MS)

@@ -119,6 +119,7 @@ class Planner:
         self._owner_id = owner_id
         self._assumed: BookingColumns | None = None
         self._plans_ahead = PlansAhead(state, command, owner_id)
+        self._plans_by_priority = {command.priority: self._plans_ahead}
         self._series = LaterOccurrences(state, command, owner_id)
         self._eligible = eligible_nodes(state, demand) | returning_nodes(state, demand)
         self._node_count = command.nodes
@@ -133,6 +134,21 @@ class Planner:
         """Return a planner that counts these bookings against capacity. Negative ones free it."""
         planner = self._copy()
         planner._assumed = bookings
+        return planner
+
+    def at_most(self, priority: int) -> Planner:
+        """Return a planner that also leaves room for the waiting work above a lower priority."""
+        priority = min(priority, self._command.priority)
+        if priority not in self._plans_by_priority:
+            lower = replace(self._command, priority=priority)
+            self._plans_by_priority[priority] = PlansAhead(self._state, lower, self._owner_id)
+        planner = self._copy()
+        planner._plans_ahead = self._plans_by_priority[priority]
+        return planner
+
+    def without_preemption(self) -> Planner:
+        planner = self._copy()
+        planner.evictable = self.evictable[:0]
         return planner
 
     def _copy(self) -> Planner:
