@@ -278,6 +278,7 @@ def _draw(state: State, command: Allocate, queued: Queued) -> Decision:
     """Grant all members from an open reservation, or else queue or reject the request."""
     if queued.reservation_id == UNKNOWN_NAME:
         return unknown_name_rejection(command)
+    queued = named_draws.mark_fleet_need(state, queued)
     rejection = yield from named_draws.start_new(state, queued)
     if rejection is None:
         return _granted_outcome(state, queued.request_id, queued.count)

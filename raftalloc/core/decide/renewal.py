@@ -21,6 +21,7 @@ from raftalloc.core.model.events import (
     Event,
     Renewed,
 )
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.timeline import capacity_profile
@@ -29,7 +30,7 @@ from raftalloc.core.preemption.notices import build_spared_event
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.quota.model_usage import charged_parts
+from raftalloc.core.quota.model_usage import reserved_columns, unreserved_charges
 from raftalloc.core.quota.spending import allocation_workflow
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
@@ -107,7 +108,8 @@ def check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> R
                 str(reservation_id),
                 (("end_ms", window_end_ms),),
             )
-        return None
+        if not state.rules.ordinary_draws:
+            return None  # It keeps its unreserved kinds until then too.
     if not state.reservations.any_upcoming():
         return None  # It has the capacity and quota already, and no reservation needs them.
     rejection = _check_extension_capacity(state, row, ends_ms, new_ends_ms)
@@ -119,14 +121,18 @@ def _check_extension_capacity(
 ) -> Rejection | None:
     """Check that the reservations which start during the extra time leave enough capacity."""
     allocations = state.allocations
+    reserved = reserved_columns(state, row)
+    own_devices = [] if GPU_COLUMN in reserved else allocations.devices(row)
     for kind, amount, supplier in state.supplied_parts(row):
+        if kind in reserved:
+            continue
         # The profile has what is left at each reservation's start. From the old end on, it counts this
         # allocation as gone, so its amounts must fit again.
         for start_ms, free, device_free in capacity_profile(state, supplier):
             if not ends_ms <= start_ms < new_ends_ms:
                 continue
             units = allocations.get(row, "device_amount")  # On each of its GPUs.
-            devices = allocations.devices(row) if supplier == allocations.get(row, "node") else []
+            devices = own_devices if supplier == allocations.get(row, "node") else []
             if free[kind] < amount or any(device_free[device] < units for device in devices):
                 name = state.kinds.names[kind]
                 numbers = ((f"asked.{name}", amount), (f"free_most.{name}", int(free[kind])))
@@ -164,7 +170,7 @@ def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejecti
     The allocation itself is already charged, so the free quota need only cover the reservations.
     """
     for quota in state.quotas.chain(state.allocations.get(row, "quota")):
-        for kind, amount in charged_parts(state, row):
+        for kind, amount in unreserved_charges(state, row):
             if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
                 continue  # A soft limit only reports an excess.
             # The most of this quota that upcoming reservations need at once before the new end.
@@ -180,7 +186,7 @@ def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejecti
 def _check_extension_borrowing(state: State, row: int, new_ends_ms: int) -> Rejection | None:
     """Check that borrowing headroom covers the reservations the extension would overlap."""
     chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
-    for kind, amount in charged_parts(state, row):
+    for kind, amount in unreserved_charges(state, row):
         headroom = checks.available_until(state, chain, kind, new_ends_ms)
         # The headroom is net of this allocation and the reservations, so 0 is enough.
         if headroom.amount < 0:

@@ -48,6 +48,8 @@ def on_entry(state: State, previous_ms: int) -> None:
     state.quotas.needs_overrun_check = False
     state.reservations.changed_window = None  # Likewise.
     state.reservations.has_sharing_changed = True  # Time decides which requests still fit a window.
+    if state.reservations.by_id:
+        recheck_draw_plans(state)
     if state.waits.holds:  # A request may have become overdue, and so outrank one.
         _wake_suppliers(state, state.waits.by_supplier)
     if state.quotas.bursts:
@@ -144,6 +146,8 @@ def on_tree_changed(state: State) -> None:
     """Handle a quota that moves or is deleted, which gives its requests other ancestors."""
     state.budgets.invalidate_commitments()
     state.reservations.bookings.invalidate()
+    if state.rules.ordinary_draws:
+        state.caches.unplannable.clear()  # They may now share a reservation.
     state.quotas.adjustments.wait_stats_version = -1
     wake_all(state)
 
@@ -334,6 +338,9 @@ def on_booking_changed(
 ) -> None:
     """Handle a reservation that takes (+1) or gives up (-1) its fleet rows and quota."""
     _drop_timelines(state, rows)
+    if is_open and state.rules.ordinary_draws:
+        recheck_draw_plans(state)
+        state.caches.unplannable.clear()  # A sharer's request may have gained a fleet part.
     if sign < 0:
         state.freed.rows.update(dict.fromkeys(rows))
         _wake_quota(state, quota)
@@ -351,6 +358,14 @@ def on_booking_changed(
         on_order_changed(state)
         if state.pools.by_tenant:
             _on_pools_charged(state, rows)
+
+
+def recheck_draw_plans(state: State) -> None:
+    """Flag the plans of draws for revalidation, since they rely on what remains of a reservation."""
+    plans = state.planned_starts
+    for request_id, plan in work.counted(plans.by_id.items(), 1):
+        if plan.event.reservation_id or state.queue.requests[request_id].queued.reservation_id:
+            plans.unchecked[request_id] = None
 
 
 def review_ends(state: State, from_ms: int, until_ms: int) -> None:
@@ -475,7 +490,7 @@ def _may_reorder(state: State, quota: int) -> bool:
         return queue.uses_shares()
     top = ranking_quota(state, quotas.names[quota])
     if is_group(state, top):
-        names = buckets.agent_types(buckets.all_slots())
+        names = buckets.agent_types(buckets.plannable_slots())
         if any(ranking_quota(state, name) == top for name in names):
             return True
     return any(buckets.has_agent_type(quotas.names[each]) for each in quotas.chain(quota))
@@ -561,6 +576,9 @@ def _wake_agent_limits(state: State) -> None:
 
 def _wake_claimed_quota(state: State, request_id: int) -> None:
     _wake_quota(state, state.quotas.charged_row(state.queue.requests[request_id].queued.agent_type))
+    plan = state.planned_starts.by_id.get(request_id)
+    if plan and plan.event.reservation_id:
+        _wake_quota(state, state.quotas.charged_row(state.payer_of(plan.event)))
 
 
 def _wake_plan(state: State, request_id: int) -> None:

@@ -117,7 +117,7 @@ class OrderBounds:
         """Yield the buckets that may be among the first `depth` that backfill counts."""
         state = self._state
         buckets = self._state.queue.buckets
-        mask = buckets.all_slots()
+        mask = buckets.plannable_slots()
         slots = np.flatnonzero(mask)
         work.spend(100 + len(slots) // 10)
         if state.queue.has_subpriorities() or nominal.ranks_by_nominal(state):

@@ -38,6 +38,7 @@ class Demand:
             of `scheduler.model_choices` has them.
         roles: If a gang's members differ, every demand and its number of members, starting with
             this one. Otherwise empty.
+        node_limits: If not empty, the only fleet rows that members may use, each with its most members.
     """
 
     resources: Vector
@@ -54,6 +55,17 @@ class Demand:
     unplaced_parts: tuple[tuple[int, int], ...] = ()
     model_parts: tuple[tuple[int, int], ...] = ()
     roles: tuple[tuple[Demand, int], ...] = ()
+    node_limits: tuple[tuple[int, int], ...] = ()
+
+    @cached_property
+    def limit_by_node(self) -> dict[int, int]:
+        return dict(self.node_limits)
+
+    def node_limit_array(self, rows: int) -> Column:
+        """Return `node_limits` with shape `(rows,)`."""
+        limits = np.zeros(rows, np.int64)
+        limits[list(self.limit_by_node)] = list(self.limit_by_node.values())
+        return limits
 
     def by_role(self, members: int) -> tuple[tuple[Demand, int], ...]:
         """Return `roles`, or this demand for all `members`."""
@@ -90,7 +102,8 @@ class Demand:
     @cached_property
     def is_best_fit(self) -> bool:
         """Whether `best_fit` alone ranks the nodes, regardless of where other allocations are."""
-        return self.policy == BEST_FIT and not (self.spec.scorers or self.spec.has_topology_rules)
+        is_restricted = self.spec.has_topology_rules or self.node_limits
+        return self.policy == BEST_FIT and not (self.spec.scorers or is_restricted)
 
     @property
     def constraints_and_pool(self) -> tuple[Constraint, ...]:

@@ -79,8 +79,16 @@ def _usage_filters(
         yield "device", fits_devices(capacity.device_free, models, demand.gpu)
     if demand.spec.has_topology_rules:
         yield from topology_filters(state, capacity, demand, eligible_nodes(state, demand))
+    if demand.node_limits:
+        yield "limit", members_left(capacity, demand) > 0
     if throttling_applies(state, demand):
         yield "throttled", ~state.fleet.is_throttled
+
+
+def members_left(capacity: FreeCapacity, demand: Demand) -> Column:
+    """Return how many more members `Demand.node_limits` allow on each node, shape `(rows,)`."""
+    limits = demand.node_limit_array(len(capacity.free))
+    return limits if capacity.members_by_node is None else limits - capacity.members_by_node
 
 
 def max_members_when_empty(state: State, demand: Demand) -> int:

@@ -30,7 +30,7 @@ from raftalloc.core.model.placement_spec import (
 )
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes
+from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes, members_left
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pools import prefers_dedicated, shared_rows
@@ -205,6 +205,8 @@ def _number_domains(state: State, key: str) -> tuple[Column, int]:
 def members_per_node(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return the number of members that fit on each node now, shape `(rows,)`."""
     counts = np.full(len(rows), UNLIMITED_MEMBERS, np.int64)
+    if demand.node_limits:
+        counts = members_left(capacity, demand)[rows]
     for column, amount in demand.node_parts:
         counts = np.minimum(counts, np.maximum(capacity.free[rows, column], 0) // amount)
     if demand.gpu:

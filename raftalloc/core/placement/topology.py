@@ -71,9 +71,10 @@ def count_soft_violations(
 
 def eligible_nodes(state: State, demand: Demand) -> Mask:
     """Return a `(rows,)` mask by node state, pool, attributes and taints, ignoring capacity."""
-    return state.fleet.eligible_mask(
+    mask = state.fleet.eligible_mask(
         demand.constraints_and_pool, demand.spec.tolerations, demand.admitted
     )
+    return mask & (demand.node_limit_array(len(mask)) > 0) if demand.node_limits else mask
 
 
 def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:

@@ -283,6 +283,8 @@ class CapacityTrial:
             device_free = self.free.device_free[node][models].tolist()
             shares = sum(max(0, free_units) // units for free_units in device_free)
             counts.append((self._state.kinds.column(GPU), shares // devices_per_member))
+        if demand.node_limits:  # No victim raises this bound, so any kind can stand for it.
+            counts.append((demand.node_parts[0][0], demand.limit_by_node.get(node, 0)))
         return counts
 
     def _apply_commitments(self) -> None:

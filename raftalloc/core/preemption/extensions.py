@@ -23,7 +23,7 @@ from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.placement.reservations import charged_at
 from raftalloc.core.placement.timeline import Profile, build_profile
 from raftalloc.core.quota import checks
-from raftalloc.core.quota.model_usage import Parts, charged_parts
+from raftalloc.core.quota.model_usage import Parts, reserved_columns, unreserved_charges
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
 from raftalloc.core.state.reservations.bookings import FOREVER_MS, BookingColumns
 from raftalloc.core.state.root import State
@@ -89,7 +89,7 @@ class ExtensionTrial:
         reservation = state.reservations.by_id.get(state.allocations.get(row, "reservation_id"))
         if reservation is None or reservation.until_ms <= self._from_ms(row):
             return []
-        return [state.kinds.column(kind) for kind in reservation.remaining]
+        return reserved_columns(state, row)
 
     def _uses(self, row: int) -> Iterator[_Use]:
         state = self._state
@@ -113,9 +113,7 @@ class ExtensionTrial:
             return []
         if not (state.quotas.lending.active or bounded_quotas(state, state.quotas.names[quota])):
             return []
-        if GPU_COLUMN in reserved:
-            reserved += state.kinds.models
-        return [part for part in charged_parts(state, row) if part[0] not in reserved]
+        return unreserved_charges(state, row)
 
     def _spare(self, use: _Use) -> tuple[BookingColumns, Column, Column]:
         """Return the bookings on a supplier, its times, and a view of what one slot has left then."""

@@ -53,7 +53,7 @@ from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
-from raftalloc.core.scheduler.feasibility import known_choices
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import start_choices
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -92,8 +92,8 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
     """
     work.spend(50 + len(eligible) // 100)
     rows = np.flatnonzero(eligible)
-    for option, demand in known_choices(state, queued):
-        plan = _plan_option(state, option, demand, remaining, rows)
+    for option, demand in start_choices(state, queued):
+        plan = _plan_option(state, option, demand, min(remaining, option.count), rows)
         if plan is not None:
             return plan
     return None
@@ -118,9 +118,10 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
         placements = trial.finish()
         return None if placements is None else Plan(target, placements, trial.victims)
 
-    for option, demand in known_choices(state, queued):
+    for option, demand in start_choices(state, queued):
         # A claim records only the demand of its option, and the models of its choice.
-        if option.demand == claim.demand and claim.gpu_models in ((), option.gpu_models):
+        is_same = (option.demand, option.reservation_id) == (claim.demand, claim.reservation_id)
+        if is_same and claim.gpu_models in ((), option.gpu_models):
             # A request that has a claim respects only other claims, and those bypass `respects`.
             target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)

@@ -56,6 +56,19 @@ def charged_parts(state: State, row: int) -> Parts:
     return parts + list(allocation_models(state, row).items())
 
 
+def reserved_columns(state: State, row: int) -> list[int]:
+    """Return the kinds that an allocation's reservation covers, if it is a draw. GPUs include their models."""
+    reservation = state.reservations.by_id.get(state.allocations.get(row, "reservation_id"))
+    columns = [state.kinds.column(kind) for kind in reservation.remaining] if reservation else []
+    return [*columns, *state.kinds.models] if GPU_COLUMN in columns else columns
+
+
+def unreserved_charges(state: State, row: int) -> Parts:
+    """Return the `charged_parts` that no reservation covers."""
+    reserved = reserved_columns(state, row)
+    return [part for part in charged_parts(state, row) if part[0] not in reserved]
+
+
 def charged_columns(state: State, rows: Column) -> tuple[Column, Column, Column]:
     """Flatten the `charged_parts` of many allocations into (row, kind, amount) arrays."""
     owners, kinds, amounts, _, _ = state.allocations.all_parts(rows)

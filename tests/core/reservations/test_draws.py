@@ -7,6 +7,7 @@ from raftalloc.core.model.commands import (
     HIGH,
     LOWER_PRIORITY,
     CancelReservation,
+    Cordon,
     Drain,
     Origin,
     SetQueue,
@@ -83,6 +84,7 @@ def test_unreserved_kinds_come_from_the_fleet_within_the_quota():
     )
     assert harness.values(Granted, "suppliers") == [("p", "n1", "n1")]
     assert code_of(harness.submit(draw(cpu=1, api_quota=1))) == rejections.QUOTA_EXCEEDED
+    harness.submit(Cordon("n2"))
     assert code_of(harness.submit(draw(cpu=1, memory=3))) == rejections.NO_CAPACITY
     assert code_of(harness.submit(allocate("b", api_quota=5))) == rejections.NO_CAPACITY
 
@@ -98,7 +100,8 @@ def test_a_draw_waits_for_an_unreserved_kind_without_blocking_others():
 @pytest.mark.slow
 def test_unreserved_kinds_respect_other_reservations_and_return_with_the_window():
     harness = Harness(N1, API, OPEN, reserve("b", start_ms=HOUR // 2, duration_ms=10, api_quota=4))
-    assert code_of(harness.submit(draw(cpu=1, api_quota=7))) == rejections.NO_CAPACITY
+    too_much = draw(cpu=1, api_quota=7, duration_ms=HOUR)
+    assert code_of(harness.submit(too_much)) == rejections.NO_CAPACITY
     assert harness.submit(draw(cpu=1, api_quota=6)).status == GRANTED
     assert (
         harness.submit(reserve("b", start_ms=2 * HOUR, duration_ms=10, api_quota=10)).status == DONE

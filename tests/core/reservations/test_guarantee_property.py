@@ -22,6 +22,7 @@ from raftalloc.core.model.reservation_templates import (
 )
 from raftalloc.core.query import views
 from raftalloc.core.scheduler.reservations.draws import sharing
+from raftalloc.core.scheduler.reservations.draws.windows import sharing_options
 from tests.core.support import reservation_walk
 from tests.core.support.harness import Harness
 from tests.marks import campaign
@@ -85,7 +86,7 @@ def check_sharing(state):
         fits = [
             bool(sharing._plan(state, group, options, each.count if each.gang else 1))
             for each in members
-            if sharing._fits_if_undrawn(state, group, options := sharing._options(state, each))
+            if sharing._fits_if_undrawn(state, group, options := sharing_options(state, each))
         ]
         assert not (fits and all(fits))
 

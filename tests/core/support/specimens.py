@@ -425,6 +425,10 @@ EVENTS: tuple[Event, ...] = (
         9, "", "root", "maintenance", "local", 4, DEMAND, "n1", SUPPLIERS, DEVICES, 1_800_000_000_000,
         1_800_000_060_000, maintenance=True, in_place=True,
     ),
+    events.Queued(
+        7, 1, False, "a_1", "a", "", "local", 2, DEMAND, (), (), 0, 0, 0, 9, 1_800_000_000_000, needs_fleet=True,
+    ),
+    events.Promised(7, 1_800_000_000_000, 0, False, 1, (("cpu", 1),), ("n1",), ("n1",), (), reservation_id=9),
 )  # fmt: skip
 
 

@@ -16,7 +16,7 @@ from typing import Final
 from raftalloc.core import machine
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Command, RegisterNode, Release, SetQueue
-from raftalloc.core.model.events import Granted, Preempting
+from raftalloc.core.model.events import Event, Granted, Preempting
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.root import RULES_VERSION, State
 
@@ -64,7 +64,7 @@ class Simulation:
         events = [
             each.event for each in machine.apply(self.state, entry, self.state.index + 1).events
         ]
-        self.preemptions += sum(isinstance(event, Preempting) for event in events)
+        self.observe(events)
         grants = [event for event in events if isinstance(event, Granted)]
         for grant in grants:
             end_ms = self.state.now_ms + self._run_ms(grant)
@@ -72,6 +72,10 @@ class Simulation:
             heapq.heappush(self._releases, (end_ms, grant.allocation_id, grant))
         if not self._follows_release:
             self._submit_successors(grants)
+
+    def observe(self, events: list[Event]) -> None:
+        """Take note of one entry's events."""
+        self.preemptions += sum(isinstance(event, Preempting) for event in events)
 
     def _submit_successors(self, grants: list[Granted]) -> None:
         if successors := list(filter(None, map(self._successor, grants))):

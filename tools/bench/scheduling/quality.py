@@ -5,7 +5,7 @@ jobs, on one node as large as the largest job. It reports ratios to EASY backfil
 has its own machine and windows.
 
 `backlog` runs the workloads of `scheduling.backlog`, each with and without durations. `shares` does
-the same for `scheduling.shares`.
+the same for `scheduling.shares`. `nightly` runs a week of `scheduling.nightly`.
 
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
@@ -39,11 +39,11 @@ from raftalloc.replay.traces.formats import read_trace
 from raftalloc.replay.traces.tasks import Task, use_time_limit
 from raftalloc.replay.traces.workload import make_workload
 from tools.bench.registry import Bench, Context
-from tools.bench.scheduling import backlog, easy, shares
+from tools.bench.scheduling import backlog, easy, nightly, shares
 from tools.support.trace_files import TRACES
 
 NAME: Final = "quality"
-CASES: Final = ("logs", "holds", "backlog", "shares")
+CASES: Final = ("logs", "holds", "backlog", "shares", "nightly")
 WINDOW_JOBS: Final = 3_000
 WINDOWS_MAX: Final = 7
 KNOWN_LOGS: Final = {"curie_sample": (80_640, 2_000, (0, 2_000, 5_000))}
@@ -74,6 +74,8 @@ def measure(context: Context) -> None:
     if "shares" in (context.cases or CASES):
         _measure_shares(context, is_timed=False)
         _measure_shares(context, is_timed=True)
+    if "nightly" in (context.cases or CASES):
+        _measure_nightly(context)
 
 
 def compare_with_easy(
@@ -215,6 +217,13 @@ def _measure_shares(context: Context, *, is_timed: bool) -> None:
     add("starts before a new agent", shares.starts_before_new_agent(is_timed=is_timed))
     errors = (shares.max_min_error(seed, hours, is_timed=is_timed) for seed in seeds)
     add("largest error of a random team or agent", max(errors), "points")
+
+
+def _measure_nightly(context: Context) -> None:
+    context.log("a nightly reservation")
+    nodes, days = (4, 1) if context.quick else (NODES, 7)
+    for name, count in nightly.run(seed=1, nodes=nodes, days=days)._asdict().items():
+        context.figures.add(NAME, f"nightly reservation, {name.replace('_', ' ')}", count, "")
 
 
 BENCH: Final = Bench(

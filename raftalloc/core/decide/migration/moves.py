@@ -61,14 +61,14 @@ from raftalloc.core.scheduler.feasibility import (
 from raftalloc.core.scheduler.grants import build_grant
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.booking.elastic import lift_imposed_end
-from raftalloc.core.scheduler.reservations.draws.draw_plans import (
-    DrawPlan,
-    place_unreserved,
-    split_request,
-)
 from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     check_replacement,
     is_left_behind,
+)
+from raftalloc.core.scheduler.reservations.draws.unreserved import (
+    DrawPlan,
+    place_unreserved,
+    split_request,
 )
 from raftalloc.core.state.queue import buckets
 from raftalloc.core.state.root import State

@@ -103,6 +103,7 @@ class Queued:
         blocker: The shortage that made it wait, as `TYPE:KIND:NAME`; empty if none was recorded.
         renews_wait: Whether the request is withdrawn unless renewed within each `lease_ttl_ms`.
         tenant: The quota within which its agent, workflow and labels resolve; empty for the cluster.
+        needs_fleet: Whether it has kinds that the reservation which it names lacks.
     """
 
     request_id: int
@@ -130,6 +131,7 @@ class Queued:
     blocker: str = ""
     renews_wait: bool = False
     tenant: str = ""
+    needs_fleet: bool = False
 
     def total(self, members: int) -> Vector:
         """Return the demand of some members. A gang with roles counts only as a whole."""
@@ -208,6 +210,7 @@ class Promised:
             `suppliers` keeps only quota.
         roles: The last members of a gang, whose demands replace `demand`.
         gpu_models: The GPU models whose quota it keeps. Empty unless some quota names a model.
+        reservation_id: The reservation that will supply the request's other kinds, or 0.
     """
 
     request_id: int
@@ -222,6 +225,7 @@ class Promised:
     expires_ms: int = 0
     roles: tuple[GangRole, ...] = ()
     gpu_models: tuple[str, ...] = ()
+    reservation_id: int = 0
 
     def total(self) -> Vector:
         """Return the demand of all planned members."""

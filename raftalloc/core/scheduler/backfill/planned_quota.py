@@ -187,7 +187,7 @@ def planned_charge(state: State, plan: PlannedStart) -> Charge:
     queued = state.queue.requests[plan.event.request_id].queued
     parts = tuple(state.kinds.columns(charged_by_plan(state, event)).items())
     return Charge(
-        queued.agent_type,
+        state.payer_of(event),
         queued.agent_id,
         parts,
         event.members,

@@ -46,13 +46,16 @@ from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
-    known_choices,
     known_options,
-    options_within_quota,
     required_members,
     role_requests,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
+    choices_within_quota,
+    may_draw_in_part,
+    start_choices,
+)
 from raftalloc.core.state.queue.buckets import CAPACITY, QUOTA
 from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
@@ -223,7 +226,7 @@ def _cache_all_planned(state: State, key: tuple[object, ...]) -> None:
     to the usage of any of them empties it.
     """
     state.caches.backfill_key = key
-    agent_types = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
+    agent_types = state.queue.buckets.agent_types(state.queue.buckets.plannable_slots())
     state.caches.shares.watched = {
         ranking_quota(state, agent_type): None for agent_type in work.counted(agent_types, 3)
     }
@@ -242,7 +245,7 @@ def unplanned_heads(
     buckets = state.queue.buckets
     if not depth or not _can_plan(state):
         return
-    slots = buckets.all_slots() & (buckets.next_plan_ms <= state.now_ms)
+    slots = buckets.plannable_slots() & (buckets.next_plan_ms <= state.now_ms)
     slots &= ~overdue.overdue_slots(state)
     if not state.rules.planned_quota:
         slots &= buckets.status != QUOTA
@@ -281,6 +284,7 @@ def always_counts(state: State, slot: int) -> bool:
         return True
     return not (
         queued.terms.budget
+        or queued.reservation_id
         or bounded_quotas(state, queued.agent_type)
         or ranking.is_overdue(state, head)
         or _is_throttled(state, queued)
@@ -355,7 +359,7 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
         if head.queued.request_id == queued.request_id or not rank.is_behind(head):
             return
         if head.queued.request_id not in state.planned_starts.by_id:
-            if buckets.status[slot] == QUOTA and not _quota_was_freed(state, slot):
+            if _has_quota_blocker(state, slot, head.queued):
                 # The recorded blocker still holds, so a head that is no rival needs no quota check.
                 is_rival = quota_rivals_left and buckets.quota_row.item(slot) in quota_path
                 if not is_rival:
@@ -379,7 +383,7 @@ def _blocking_quotas(state: State, queued: Queued) -> list[int]:
     """Return the blocking quota nearest to the leaf, for each option that has one."""
     path = list(state.quotas.chain(state.quotas.charged_row(queued.agent_type)))
     rows = []
-    for option, demand in known_choices(state, queued):
+    for option, demand in start_choices(state, queued):
         members = required_members(state, option)
         charge = build_charge(option, demand, members, end_time_ms(state, option))
         blocking = [shortfall.row for shortfall in checks.find_shortfalls(state, charge)]
@@ -389,15 +393,17 @@ def _blocking_quotas(state: State, queued: Queued) -> list[int]:
     return rows
 
 
-def _quota_was_freed(state: State, slot: int) -> bool:
-    """Return whether a bucket's cached quota blocker may be stale."""
-    freed = state.freed
-    return freed.everything or int(state.queue.buckets.quota_row[slot]) in freed.quotas
+def _has_quota_blocker(state: State, slot: int, head: Queued) -> bool:
+    """Return whether a bucket's cached quota blocker still holds. It says nothing about a shared draw."""
+    buckets = state.queue.buckets
+    if buckets.status[slot] != QUOTA or may_draw_in_part(state, head):
+        return False
+    return not (state.freed.everything or buckets.quota_row.item(slot) in state.freed.quotas)
 
 
 def _quota_allows(state: State, queued: Queued) -> bool:
     """Return whether quotas allow the request or one of its alternatives."""
-    return any(options_within_quota(state, queued))
+    return any(choices_within_quota(state, queued))
 
 
 def _is_throttled(state: State, queued: Queued) -> bool:
@@ -441,4 +447,5 @@ def build_planned_start_event(
         devices=tuple(devices),
         roles=queued.terms.roles,
         gpu_models=queued.gpu_models if state.kinds.models else (),
+        reservation_id=queued.reservation_id,
     )

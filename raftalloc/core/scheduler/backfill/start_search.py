@@ -63,12 +63,15 @@ from raftalloc.core.scheduler.backfill.unplannable import is_outranked
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
-    known_choices,
-    options_within_quota,
     place_members,
     required_members,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
+    choices_within_quota,
+    may_draw_in_part,
+    start_choices,
+)
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.queue.plans import PlanKind
 from raftalloc.core.state.root import State
@@ -176,7 +179,7 @@ def _run(
     state = forecast.state
     search = _Search(forecast, pending, ahead, awaited)
     start = search.run()
-    if search.never_fits:
+    if search.never_fits and not may_draw_in_part(state, pending.queued):
         state.caches.unplannable[pending.queued.request_id] = None
     elif state.rules.ranked_holds:
         state.caches.unplannable.pop(pending.queued.request_id, None)
@@ -289,7 +292,7 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     """
     option, demand = _compile_choice(state, start.option)
     hold_ms = state.queue.hold_ms(pending)
-    has_quota = any(options_within_quota(state, pending.queued))
+    has_quota = any(choices_within_quota(state, pending.queued))
     lacks_only_quota = not has_quota and _has_capacity_now(state, option, demand, start.members)
     if not lacks_only_quota and _is_narrow(state, demand, start):
         hold_ms *= NARROW_HOLD_FACTOR
@@ -304,7 +307,7 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
 
 def _compile_choice(state: State, option: Queued) -> tuple[Queued, Demand]:
     """Compile the option of a `Start` again. If it mixes GPU models, skip its narrower choices."""
-    return max(known_choices(state, option), key=lambda choice: choice[0] == option)
+    return max(start_choices(state, option), key=lambda choice: choice[0] == option)
 
 
 def _has_capacity_now(state: State, option: Queued, demand: Demand, members: int) -> bool:
@@ -371,7 +374,7 @@ class _Search:
         """Return the earliest start of any option. The first listed wins a tie."""
         state = self._state
         # Without the rule `planned_quota`, only an option that has quota now can be planned.
-        list_options = known_choices if state.rules.planned_quota else options_within_quota
+        list_options = start_choices if state.rules.planned_quota else choices_within_quota
         options = list_options(state, self._queued)
         starts = (self._plan_option(option, demand) for option, demand in options)
         return min(filter(None, starts), key=lambda start: start.start_ms, default=None)

@@ -21,6 +21,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_pending,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import is_still_drawable
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -111,6 +112,9 @@ def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -
 def _is_feasible(state: State, planned: PlannedStart) -> bool:
     """Return whether a plan's rows still accept its request and will have capacity for it."""
     queued = state.queue.requests[planned.event.request_id].queued
+    is_draw = queued.reservation_id or planned.event.reservation_id
+    if is_draw and not is_still_drawable(state, planned):
+        return False
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:

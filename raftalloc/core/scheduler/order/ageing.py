@@ -96,7 +96,7 @@ def _overdue_requests(state: State) -> list[PendingRequest]:
 
 
 def _is_plannable(forecast: ReleaseForecast, pending: PendingRequest) -> bool:
-    # Backfill does not plan for a request that waits for a reservation.
+    # The rank also orders the draws of a reservation, which need no plan.
     return pending.queued.reservation_id > 0 or is_plannable_if_overdue(forecast, pending)
 
 

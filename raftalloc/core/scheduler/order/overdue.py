@@ -31,9 +31,10 @@ from raftalloc.core.model.commands import FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.scheduler.feasibility import compile_pending, options_within_quota
+from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.order.ranking import is_overdue
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import choices_within_quota
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart
@@ -65,7 +66,7 @@ def overdue_slots(state: State) -> SlotMask:
     ageing_ms = state.queue.settings.ageing_ms
     if not state.rules.overdue_holds or not ageing_ms:
         return np.zeros(len(buckets.status), np.bool_)
-    slots: SlotMask = buckets.all_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
+    slots: SlotMask = buckets.plannable_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
     if slots.any():
         slots &= ranking.slot_classes(state) == OVERDUE
     return slots
@@ -207,7 +208,7 @@ def is_outdated(state: State, plan: PlannedStart) -> bool:
     if not plan.kind.ends_at_review:
         return False
     if plan.awaits_only_quota(state.rules):
-        return any(options_within_quota(state, pending.queued))
+        return any(choices_within_quota(state, pending.queued))
     # The first search that may give a hold sets `long_running_ms`. If it is unset, the plan is older.
     return pending.long_running_ms == NOT_OVERDUE_YET
 

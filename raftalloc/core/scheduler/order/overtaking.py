@@ -19,6 +19,7 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
 )
 from raftalloc.core.scheduler.order.overdue import usable_nodes
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import start_choices
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
 
@@ -49,7 +50,7 @@ def overtakers(state: State, pending: PendingRequest) -> Column:
     if not len(rows):
         return rows
     columns = state.allocations.table.columns
-    if pending.queued.reservation_id:
+    if pending.queued.reservation_id and not any(start_choices(state, pending.queued)):
         draws: Column = rows[columns["reservation_id"][rows] > 0]
         return _on_usable_suppliers(state, pending, draws)
     blocking = _blocking_quotas(state, pending)

@@ -307,7 +307,7 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
     """
     buckets = state.queue.buckets
     arrivals = buckets.head if state.rules.screened_buckets else buckets.candidate
-    remaining = buckets.all_slots()
+    remaining = buckets.plannable_slots()
     while count > 0 and np.count_nonzero(remaining):
         if buckets.requeued_count:
             slot = next_slot(state, remaining, arrivals)
@@ -474,6 +474,8 @@ class QueueRank:
 
     def __init__(self, state: State, queued: Queued) -> None:
         is_new = queued.request_id not in state.queue.requests
+        if queued.reservation_id and not is_new:  # Its fleet part has another agent type.
+            queued = state.queue.requests[queued.request_id].queued
         self._nominal_ranks = None
         if nominal.ranks_by_nominal(state):
             self._nominal_ranks = nominal.slot_ranks(state, queued if is_new else None)

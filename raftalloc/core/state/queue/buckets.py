@@ -46,7 +46,7 @@ CAPACITY = 2
 QUOTA = 3
 """The bucket is blocked by the quota in `QueueBuckets.quota_row`."""
 DRAW = 4
-"""The bucket waits for a reservation. Admission, backfill and preemption pass it over."""
+"""The bucket waits for a reservation. Unless it `needs_fleet`, admission, backfill and preemption pass it over."""
 
 _SLOTS_MIN = 64
 _KINDS_MIN = 16
@@ -56,7 +56,7 @@ NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
-    "agent", "has_start_needs",
+    "agent", "has_start_needs", "needs_fleet",
 )  # fmt: skip
 """The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
@@ -83,7 +83,9 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         queued.agent_id if per_agent else "",
         queued.workflow_id if per_workflow else "",
         # The right to draw from a reservation depends on the principal.
-        (queued.reservation_id, queued.principal) if queued.reservation_id else (),
+        (queued.reservation_id, queued.principal, queued.needs_fleet)
+        if queued.reservation_id
+        else (),
         # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
     )
@@ -182,6 +184,7 @@ class QueueBuckets:
         # only bounds until `update_shortest`.
         self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
         self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
+        self.needs_fleet = np.zeros(_SLOTS_MIN, np.int64)  # `Queued.needs_fleet`.
         self._families = StringPool()
         self._types = StringPool()
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
@@ -322,7 +325,8 @@ class QueueBuckets:
 
     def clear_blocker(self, queued: Queued) -> None:
         """Reset a request's bucket to `UNKNOWN` so that it is retried."""
-        self.block(self.bucket_for(queued).slot, UNKNOWN, quota_row=-1)
+        if not queued.reservation_id:
+            self.block(self.bucket_for(queued).slot, UNKNOWN, quota_row=-1)
 
     def set_candidate(self, slot: int, request_id: int) -> None:
         """Rank a bucket by the given request until its head is restored as the candidate."""
@@ -334,6 +338,10 @@ class QueueBuckets:
     def all_slots(self) -> SlotMask:
         """Select the buckets that compete for the fleet: all but those that wait for a reservation."""
         return self.occupied() & (self.status != DRAW) if self.draws else self.occupied()
+
+    def plannable_slots(self) -> SlotMask:
+        """Select the buckets that can get plans and victims: `all_slots`, and the draws that need the fleet."""
+        return self.all_slots() | (self.needs_fleet > 0) if self.draws else self.occupied()
 
     def occupied(self) -> SlotMask:
         """Select all buckets, including those that wait for a reservation."""
@@ -435,6 +443,7 @@ class QueueBuckets:
         """Fill a new slot with the values that all requests of its bucket share."""
         if queued.reservation_id:
             self.status[slot] = DRAW
+            self.needs_fleet[slot] = queued.needs_fleet
             self.draws.setdefault(queued.reservation_id, {})[slot] = None
         self.priority[slot] = queued.priority
         self.subpriority[slot] = queued.terms.subpriority

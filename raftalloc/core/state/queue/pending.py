@@ -406,7 +406,8 @@ class Queue:
         )
         # Reclaim takes back quota that others have borrowed.
         may_reclaim = self.settings.reclaim != NO_RECLAIM
-        if pending.queued.reservation_id or not (may_preempt or may_reclaim):
+        needs_only_reservation = pending.queued.reservation_id and not pending.queued.needs_fleet
+        if needs_only_reservation or not (may_preempt or may_reclaim):
             return 0
         return pending.next_search_ms
 

@@ -57,8 +57,8 @@ class Reservation:
             move: it then also keeps room for the draws left on the old supplier, so that they can be
             replaced.
         unreserved: Units of kinds that it does not reserve, which its draws took from the fleet, by
-            (fleet row, `Booking.slot`). Forecasts count them as returned when the window closes.
-            Derived.
+            (fleet row, `Booking.slot`, end). Forecasts count them as returned at that end, or when the
+            window closes. Derived.
         check_ms: When to retry its placement or look for allocations to preempt, or 0.
     """
 
@@ -69,7 +69,7 @@ class Reservation:
     devices: dict[int, int]
     held: dict[str, int] = field(default_factory=dict)
     check_ms: int = 0
-    unreserved: Counter[tuple[int, int]] = field(default_factory=Counter)
+    unreserved: Counter[tuple[int, int, int]] = field(default_factory=Counter)
 
     @property
     def until_ms(self) -> int:

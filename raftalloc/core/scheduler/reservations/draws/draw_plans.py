@@ -1,92 +1,38 @@
-"""Plan a request that names a reservation, and find the waiting draws that it must not pass.
-
-With the rule `flexible_draws`, kinds that are not reserved come from the fleet, under the
-reservation's quota. For example, a request for a GPU and 4 CPUs draws the GPU from a reservation of
-GPUs, and takes the CPUs from the same node's free capacity. Those must be free until the window
-closes, because a draw can be extended that far. Without the rule, every kind must be reserved.
-"""
+"""Plan a request that names a reservation, and find the waiting draws that it must not pass."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Final, NamedTuple
-
-import numpy as np
+from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.gpu_models import requested_kind
-from raftalloc.core.model.periods import COST
-from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
-from raftalloc.core.placement.pipeline import place
-from raftalloc.core.quota import checks
-from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
+from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
+from raftalloc.core.scheduler.backfill.start_search import known_start
 from raftalloc.core.scheduler.feasibility import compile_pending
-from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.scheduler.rejections import capacity_rejection
-from raftalloc.core.scheduler.reservations.draws import from_reservation
+from raftalloc.core.scheduler.reservations.draws import (
+    fleet_parts,
+    from_reservation,
+    rules4,
+    windows,
+)
+from raftalloc.core.scheduler.reservations.draws.unreserved import (
+    DrawPlan,
+    check_bypassed_quotas,
+    largest_amounts,
+    split_request,
+)
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.access import may_draw
-from raftalloc.core.state.reservations.table import Group, Reservation
+from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
 
 BLOCKED_MAX: Final = 64
 """Maximum blocked buckets of one group that are examined, which bounds the work of a pass."""
-
-
-class DrawPlan(NamedTuple):
-    """How the members of a request will draw.
-
-    Attributes:
-        reserved: The part of a member's demand that the reservation supplies.
-        reservation_ids: Each member's reservation within the group.
-        unreserved: Each member's placement for the other kinds, or empty if there are none.
-    """
-
-    reserved: Demand
-    reservation_ids: list[int]
-    unreserved: list[Placement]
-
-    def placement(self, state: State, queued: Queued, member: int) -> Placement:
-        """Place a member, once the earlier ones have been granted and so have taken their GPUs."""
-        queued = replace(queued, reservation_id=self.reservation_ids[member])
-        drawn = from_reservation.draw_placement(state, queued, self.reserved)
-        if not self.unreserved:
-            return drawn
-        extra = self.unreserved[member]
-        # A part without a node has the node -1. If both have one, it is the same.
-        return Placement(
-            max(drawn.node, extra.node),
-            drawn.suppliers | extra.suppliers,
-            drawn.devices or extra.devices,
-        )
-
-
-def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queued, Queued | None]:
-    """Return the requests for the reserved kinds and for the rest.
-
-    The request stays whole, and the rest is None, unless it has kinds of both sorts and the rule
-    `flexible_draws` is on.
-    """
-    kinds = dict(reserved)
-    reserved_part = tuple(pair for pair in queued.demand if pair[0] in kinds)
-    rest = tuple(pair for pair in queued.demand if pair[0] not in kinds)
-    if not (state.rules.flexible_draws and reserved_part and rest):
-        return queued, None
-    return replace(queued, demand=reserved_part), replace(queued, demand=rest)
-
-
-def largest_amounts(group: Group) -> Vector:
-    """Return the most that one node of a reservation has of each kind."""
-    return tuple((kind, int(by_node.max())) for kind, by_node in group.amounts.reserved.items())
 
 
 def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
@@ -100,6 +46,9 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         return Rejection(code, "reservation_id", subject)
     if not may_draw(state, group.first.event, queued.principal, queued.agent_type):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
+    if later := windows.find_later_window(state, group, queued):
+        window = tuple(zip(("start_ms", "end_ms"), later, strict=True))
+        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
     reserved_request, unreserved_request = split_request(state, largest_amounts(group), queued)
     reserved = compile_pending(state, reserved_request)
     ids = from_reservation.plan_reserved(state, group, reserved_request, reserved)
@@ -107,100 +56,23 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         return ids
     if unreserved_request is None:
         return DrawPlan(reserved, ids, [])
-    unreserved = compile_pending(state, unreserved_request)
-    if len(group.by_id) > 1 and reserved.node_parts and unreserved.node_parts:
-        # Prefer the reserved nodes that also have room for the unreserved kinds.
-        roomier_ids = from_reservation.plan_reserved(
-            state, group, reserved_request, reserved, _room(state, unreserved)
-        )
-        ids = ids if isinstance(roomier_ids, Rejection) else roomier_ids
-    payer = group.first.event.agent_type
-    if rejection := check_bypassed_quotas(state, payer, unreserved_request):
+    if rejection := check_bypassed_quotas(state, group.first.event.agent_type, unreserved_request):
         return rejection
-    choices = split_by_model(state, replace(unreserved_request, agent_type=payer), unreserved)
-    failures = []
-    for extra in [choice for _, choice in choices] or [unreserved]:
-        rejection = _check_quota(state, group.first, queued, extra)
-        plan = rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
-        if isinstance(plan, DrawPlan):
-            return plan
-        failures.append(plan)
-    return next((each for each in failures if each.code == rejections.QUOTA_EXCEEDED), failures[0])
+    if state.rules.ordinary_draws:
+        return _add_fleet_part(state, group, queued)
+    parts = reserved_request, unreserved_request
+    return rules4.add_unreserved(state, group, queued, DrawPlan(reserved, ids, []), parts)
 
 
-def _room(state: State, demand: Demand) -> Column:
-    """Count the members whose node amounts are free on each fleet row."""
-    by_kind = state.fleet.matrix.free[:, demand.node_kinds] // demand.node_amounts
-    room: Column = by_kind.min(axis=1)
-    return room
-
-
-def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejection | None:
-    """Reject unreserved kinds that would escape the limits or budgets of the request's own tenant.
-
-    They are charged to `payer`, the reservation's agent type, and so bypass every quota of the
-    tenant that is not also above the payer.
-    """
-    quotas = state.quotas
-    for row in quotas.chain(quotas.row(unreserved.tenant)):
-        if quotas.in_subtree(quotas.charged_row(payer), row):
-            break  # This quota and its ancestors are charged anyway.
-        spec = quotas.specs.get(row, NO_QUOTA_SPEC)
-        if spec.soft:
-            continue  # Its limits may be exceeded anyway.
-        # A kind is rejected if any limit or budget covers it. A `COST` budget covers all kinds.
-        budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
-        limited = [state.kinds.names[column] for column in quotas.effective_limits(row)]
-        limited += dict(spec.borrowing + spec.agent_limits)
-        covered = [*map(requested_kind, limited), *budgeted]
-        for kind, _ in unreserved.demand:
-            if kind in covered or COST in budgeted:
-                return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
-    return None
-
-
-def _check_quota(
-    state: State, reservation: Reservation, queued: Queued, extra: Demand
-) -> Rejection | None:
-    """Check the payer's limits for the unreserved kinds (`extra`), then counts and budgets for all.
-
-    The charge has no priority, which rules out a burst above a limit: nothing could end a draw's
-    burst.
-    """
-    booking = reservation.event
+def _add_fleet_part(state: State, group: Group, queued: Queued) -> DrawPlan | Rejection:
+    """Plan a draw with unreserved kinds, whose reserved kinds are known to fit."""
     count = queued.count
-    charge = checks.Charge(
-        queued.agent_type, queued.agent_id, extra.parts, count, booking.end_ms, tenant=queued.tenant
-    )
-    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
-    shortfall = next(checks.exceeded_rules(state, charge, chain, checks.AMOUNT_RULES), None)
-    if shortfall is not None:
-        return checks.to_rejection(state, shortfall)
     whole = compile_pending(state, queued)
-    return from_reservation.check_draw_quota(state, reservation, queued, whole, count)
-
-
-def place_unreserved(
-    state: State, queued: Queued, plan: DrawPlan, extra: Demand
-) -> DrawPlan | Rejection:
-    """Add the unreserved kinds to a plan. A member's node resources all come from one node."""
-    capacity = FreeCapacity(state).copy()
-    # The unreserved kinds must not delay the planned starts of pending requests.
-    capacity.planned_starts = ProtectedStarts(state, queued)
-    if plan.reserved.node_parts:  # The node is already chosen, so drop the rules that choose one.
-        extra = replace(extra, spec=replace(extra.spec, spread=(), affinity=()), throttleable=False)
-    placements = []
-    for reservation_id in work.counted(plan.reservation_ids):
-        booking = state.reservations.by_id[reservation_id].event
-        nodes = None  # A mask of the allowed fleet rows, or None for any.
-        if plan.reserved.node_parts:
-            nodes = np.arange(len(capacity.free)) == state.fleet.row(booking.node_id)
-        placement = place(state, capacity, extra, booking.end_ms, nodes)
-        if placement is None:
-            return capacity_rejection(state, extra, len(plan.reservation_ids), nodes)
-        capacity.take(extra, placement)
-        placements.append(placement)
-    return plan._replace(unreserved=placements)
+    if rejection := from_reservation.check_draw_quota(state, group.first, queued, whole, count):
+        return rejection
+    plan = fleet_parts.plan_mixed(state, group, queued, count, count)
+    assert plan is not None, "the reserved kinds were checked but do not fit"
+    return plan
 
 
 # Waiting draws
@@ -230,7 +102,9 @@ def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:
             and state.reservations.find_group(reservation_id) is group
         ):
             slots = work.counted(buckets.draws[reservation_id], 3)
-            yield from (state.queue.requests[buckets.at(slot).head] for slot in slots)
+            yield from filter(
+                None, (windows.first_for_window(state, group, slot) for slot in slots)
+            )
 
 
 def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: Rejection) -> bool:
@@ -248,9 +122,49 @@ def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: R
     return len(ids) == reserved_request.count
 
 
+def has_claim(state: State, queued: Queued) -> bool:
+    """Return whether a request has victims. They must not end in vain, so it waits for no other draw."""
+    return state.rules.ordinary_draws and queued.request_id in state.planned_starts.claims
+
+
+def leaves_too_little(state: State, group: Group, ahead: Queued, later: Queued) -> bool:
+    """Return whether a later draw would take reserved amounts that a request ahead of it needs.
+
+    One with a plan never does: that may be what the request ahead waits behind.
+    """
+    if later.request_id in state.planned_starts.by_id:
+        return False
+    taken = dict(later.total(later.count if later.gang else 1))
+    return any(
+        kind in group.amounts.remaining
+        and kind in taken
+        and group.amounts.remaining[kind].sum() < amount + taken[kind]
+        for kind, amount in ahead.total(ahead.count if ahead.gang else 1)
+    )
+
+
+def expects_fleet_kinds(state: State, pending: PendingRequest) -> bool:
+    """Return whether a draw that lacks only unreserved kinds has a plan, or a known time to get them."""
+    queued = pending.queued
+    return (
+        queued.request_id in state.planned_starts.by_id
+        or fleet_parts.can_start(state, queued)
+        or known_start(ReleaseForecast(state), pending, ()) is not None
+    )
+
+
+def keeps_from(state: State, group: Group, ahead: PendingRequest, later: Queued) -> bool:
+    """Return whether a named draw that waits for the fleet keeps its reserved kinds from a later draw."""
+    return (
+        ahead.queued.needs_fleet
+        and leaves_too_little(state, group, ahead.queued, later)
+        and expects_fleet_kinds(state, ahead)
+    )
+
+
 def named_draw_ahead(state: State, group: Group, queued: Queued) -> int:
     """Return the ID of a waiting draw that ranks ahead and needs what remains of a group, or 0."""
-    if not state.queue.buckets.draws:
+    if not state.queue.buckets.draws or has_claim(state, queued):
         return 0
     own_rank = rank(state, queued)
     ranks = sorted(rank(state, head.queued) for head in waiting_heads(state, group))
@@ -261,5 +175,7 @@ def named_draw_ahead(state: State, group: Group, queued: Queued) -> int:
         ahead = state.queue.requests[request_id].queued
         plan = plan_draw(state, next_members(ahead))
         if isinstance(plan, Rejection) and needs_more_capacity(state, group, ahead, plan):
+            return request_id
+        if keeps_from(state, group, state.queue.requests[request_id], queued):
             return request_id
     return 0

@@ -120,19 +120,27 @@ def assign_members(
     fitting = work.counted(_fitting(state, group, demand, if_undrawn, limits), 2)
     # The most members that each reservation may take, by its ID.
     room = {reservation.event.reservation_id: min(count, members) for reservation, count in fitting}
-    count_fitting = _count_undrawn if if_undrawn else _count_available
     # The amounts give an upper bound. Checking suppliers and GPUs costs more, so do that only for the
     # chosen nodes, and repeat if one falls short. Each round lowers `room`, so the loop ends.
     while True:
         ids = _place_in_room(state, room, queued, demand, members)
-        short = {}
-        for reservation_id, assigned in Counter(ids).items():
-            count = count_fitting(state, group.by_id[reservation_id], demand, assigned)
-            if count < assigned:
-                short[reservation_id] = count
+        short = find_short(state, group, demand, ids, if_undrawn=if_undrawn)
         if not short:
             return ids
         room |= short
+
+
+def find_short(
+    state: State, group: Group, demand: Demand, ids: list[int], *, if_undrawn: bool = False
+) -> dict[int, int]:
+    """Return the members possible in each reservation that cannot supply all that `ids` assign to it."""
+    count_fitting = _count_undrawn if if_undrawn else _count_available
+    short = {}
+    for reservation_id, assigned in Counter(ids).items():
+        count = count_fitting(state, group.by_id[reservation_id], demand, assigned)
+        if count < assigned:
+            short[reservation_id] = count
+    return short
 
 
 def _fitting(

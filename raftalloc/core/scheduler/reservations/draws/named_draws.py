@@ -5,6 +5,9 @@ keeps it from those behind, so that small draws cannot starve a large one.
 
 A reservation may also have sharers, whose requests draw without naming it. `sharing` serves those,
 and a sharer's request that names it must wait for its turn among them.
+
+A waiting draw that `needs_fleet` competes for its unreserved kinds with the whole queue (see
+`fleet_parts`). So it starts in `start_pending`, which admission calls at its turn.
 """
 
 from __future__ import annotations
@@ -22,13 +25,23 @@ from raftalloc.core.model.events import (
     ReservationDefined,
     Withdrawn,
 )
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, NUMBER_MAX, Rejection
-from raftalloc.core.scheduler.admission import ADMITTED_MAX
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.scheduler.admission import ADMITTED_MAX, start_members
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.feasibility import check_satisfiable, compile_pending
 from raftalloc.core.scheduler.grants import build_grant, check_agent_type
-from raftalloc.core.scheduler.reservations.draws import draw_plans, sharing
-from raftalloc.core.scheduler.reservations.draws.draw_plans import DrawPlan, next_members, rank
+from raftalloc.core.scheduler.reservations.draws import (
+    draw_plans,
+    fleet_parts,
+    sharing,
+    unreserved,
+    windows,
+)
+from raftalloc.core.scheduler.reservations.draws.draw_plans import next_members, rank
+from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
@@ -57,18 +70,64 @@ def _plan_among_sharers(state: State, queued: Queued) -> DrawPlan | Rejection:
     return sharing.check_turn(state, reservation, queued) or plan
 
 
+def mark_fleet_need(state: State, queued: Queued) -> Queued:
+    """Set `needs_fleet` on a new request if it has kinds that its reservation lacks."""
+    booking = state.find_reservation(queued.reservation_id)
+    if booking is None or not state.rules.ordinary_draws:
+        return queued
+    reserved = dict(booking.demand)
+    if group := state.reservations.find_group(queued.reservation_id):
+        reserved = dict(unreserved.largest_amounts(group))
+    # A template for whole nodes has no amounts until it is booked.
+    is_missing = [
+        kind not in reserved if reserved else state.kinds.scope(kind) != NODE
+        for kind, _ in queued.demand
+    ]
+    return replace(queued, needs_fleet=True) if any(is_missing) else queued
+
+
 def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection | None]:
     """Grant all members of a new request, or none."""
-    plan = plan_in_turn(state, queued)
+    return (yield from _start(state, queued, queued, started=0, waited_ms=0))
+
+
+def start_pending(state: State, pending: PendingRequest) -> Generator[Event, None, int]:
+    """Grant the next start of a waiting draw that `needs_fleet`. Return the members started."""
+    queued = pending.queued
+    members = next_members(queued)
+    waited_ms = state.now_ms - pending.queued_ms
+    rejection = yield from _start(state, queued, members, pending.started, waited_ms)
+    return 0 if rejection else members.count
+
+
+def _start(
+    state: State, queued: Queued, members: Queued, started: int, waited_ms: int
+) -> Generator[Event, None, Rejection | None]:
+    """Grant all or none of `members`, the part of a request that starts at once."""
+    plan = plan_in_turn(state, members)
     if isinstance(plan, DrawPlan) and plan.unreserved and state.queue.requests:
         # The unreserved kinds come from the fleet, where they may overtake pending requests. Give those
         # their planned starts first, and then plan the draw again around them.
         yield from planning.plan_starts_ahead(state, queued)
-        plan = plan_in_turn(state, queued)
-    if isinstance(plan, Rejection):
-        return plan
-    yield from _grant(state, queued, plan, started=0, waited_ms=0)
-    return None
+        plan = plan_in_turn(state, members)
+    if isinstance(plan, DrawPlan):
+        yield from _grant(state, queued, plan, started, waited_ms)
+        return None
+    if fallback := find_fallback(state, members):
+        run = replace(fallback[0], count=queued.count)
+        demand = compile_pending(state, run)
+        total, _ = yield from start_members(state, run, demand, started, waited_ms, limit=1)
+        if total > started:
+            return None
+    return plan
+
+
+def find_fallback(state: State, members: Queued) -> tuple[Queued, Placement] | None:
+    """Return `fleet_parts.find_fallback`. An array has none, because its members would start one by one."""
+    group = state.reservations.find_group(members.reservation_id)
+    if group is None or (members.count > 1 and not members.gang):
+        return None
+    return fleet_parts.find_fallback(state, group, members)
 
 
 def check_waitable(state: State, queued: Queued) -> Rejection | None:
@@ -86,9 +145,9 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         nodes = booking.nodes if booking.nodes > 0 else queued.count
     else:
         group = state.reservations.groups[booking.group_id or booking.reservation_id]
-        reserved = draw_plans.largest_amounts(group)
+        reserved = unreserved.largest_amounts(group)
         nodes = len(group.by_id)
-    reserved_request, unreserved_request = draw_plans.split_request(
+    reserved_request, unreserved_request = unreserved.split_request(
         state, reserved, next_members(queued)
     )
     # A template for whole nodes has no amounts until it is booked.
@@ -98,7 +157,7 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         return rejection
     if unreserved_request is None:
         return None
-    if rejection := draw_plans.check_bypassed_quotas(state, booking.agent_type, unreserved_request):
+    if rejection := unreserved.check_bypassed_quotas(state, booking.agent_type, unreserved_request):
         return rejection
     # The reservation's quota pays for the unreserved kinds, so they must fit within its limits.
     charged = replace(unreserved_request, agent_type=booking.agent_type)
@@ -127,6 +186,9 @@ def serve_reservations(state: State) -> Iterator[Event]:
     flag that makes `settle` call this function, so that a later call continues.
     """
     grants_left = ADMITTED_MAX
+    if state.rules.ordinary_draws:
+        # This starts an admission pass, for the draws that need the fleet.
+        state.freed.granted = True
     # The open groups that requests wait for. Several reservation IDs can name the same group.
     groups = {}
     for reservation_id in work.counted(sorted(state.queue.buckets.draws), 5):
@@ -155,26 +217,32 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
     """Grant a group's waiting draws in order, until `most` have started. Return the count."""
     queue = state.queue
     granted = 0
-    blocked = 0
+    passed: list[PendingRequest] = []
     # The first request of each queue bucket, as `(-priority class, request ID)`.
     heads = sorted(rank(state, head.queued) for head in draw_plans.waiting_heads(state, group))
-    while heads and granted < most and blocked < draw_plans.BLOCKED_MAX:
+    while heads and granted < most and len(passed) < draw_plans.BLOCKED_MAX:
         work.spend()
         _, request_id = heapq.heappop(heads)  # A sorted list is a valid heap.
         pending = queue.requests[request_id]
         queued = pending.queued
         bucket = queue.buckets.at(pending.slot)
         plan = _plan_among_sharers(state, next_members(queued))
-        if isinstance(plan, Rejection):
-            if draw_plans.needs_more_capacity(state, group, queued, plan):
-                break  # The remaining capacity is kept for this draw.
-            blocked += 1  # Something else blocks it, so other buckets may pass.
+        if isinstance(plan, Rejection) and draw_plans.needs_more_capacity(
+            state, group, queued, plan
+        ):
+            break  # The remaining capacity is kept for this draw.
+        if (
+            isinstance(plan, Rejection)
+            or queued.needs_fleet
+            or any(draw_plans.keeps_from(state, group, ahead, queued) for ahead in passed)
+        ):
+            passed.append(pending)  # It waits for something else, so other buckets may pass.
             continue
         yield from _grant(state, queued, plan, pending.started, state.now_ms - pending.queued_ms)
         granted += len(plan.reservation_ids)
         # The grant has been applied. The bucket's head is now the next request, or the rest of this one.
-        if bucket.requests:
-            heapq.heappush(heads, rank(state, queue.requests[bucket.head].queued))
+        if bucket.requests and (head := windows.first_for_window(state, group, bucket.slot)):
+            heapq.heappush(heads, rank(state, head.queued))
     return granted
 
 

@@ -15,6 +15,9 @@ instead looks for such a request, of either type:
 
 `serve_pending` needs only the second, because `Turns` already visits the sharers' requests in order.
 
+With the rule `ordinary_draws`, a request may also have unreserved kinds (see `fleet_parts`). It competes for
+those with the whole queue, so it starts in `start_pending`, which admission calls at its turn.
+
 The members of a gang start together, from one reservation group, and an elastic gang may start with
 fewer. Those of an array start independently.
 """
@@ -22,7 +25,7 @@ fewer. Those of an array start independently.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -31,29 +34,51 @@ from raftalloc.core.model.events import GANG_REDUCED, Event, Queued, Withdrawn
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.admission import ADMITTED_MAX
-from raftalloc.core.scheduler.feasibility import request_options, required_members
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.feasibility import (
+    check_satisfiable,
+    compile_pending,
+    required_members,
+)
 from raftalloc.core.scheduler.grants import build_grant
-from raftalloc.core.scheduler.reservations.draws.draw_plans import named_draw_ahead
+from raftalloc.core.scheduler.reservations.draws import fleet_parts
+from raftalloc.core.scheduler.reservations.draws.draw_plans import (
+    expects_fleet_kinds,
+    has_claim,
+    leaves_too_little,
+    named_draw_ahead,
+)
 from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     assign_members,
     check_draw_quota,
-    draw_placement,
 )
 from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, WaitingSharers
+from raftalloc.core.scheduler.reservations.draws.unreserved import (
+    DrawPlan,
+    check_bypassed_quotas,
+    largest_amounts,
+    split_request,
+)
+from raftalloc.core.scheduler.reservations.draws.windows import (
+    Option,
+    ends_in_time,
+    shared_groups,
+    sharing_options,
+)
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.table import DISTANT_MS, Group, Reservation
 from raftalloc.core.state.root import State
 
-Option = tuple[int, Queued, Demand]
-"""One way to serve a request: its number, 0 being the primary, the request and its demand."""
-
 
 class Draw(NamedTuple):
-    """A planned draw: the option's number (0 for the primary), its demand, and each member's reservation."""
+    """A planned draw: the option's number (0 for the primary), and how its members draw."""
 
     alternative: int
-    demand: Demand
-    reservation_ids: list[int]
+    plan: DrawPlan
+
+    @property
+    def members(self) -> int:
+        return len(self.plan.reservation_ids)
 
 
 def plan_new_draws(
@@ -65,16 +90,18 @@ def plan_new_draws(
     no room. Only then is an elastic gang reduced, or a request without a duration given a window that
     closes within `DISTANT_MS`.
     """
-    options = _options(state, queued)
+    options = sharing_options(state, queued)
     waiting: WaitingSharers | None = None  # Built on first use, because it scans the queue.
-    for group in _groups(state, state.reservations.shared, state.tenant_names(queued.agent_type)):
+    for group in shared_groups(
+        state, state.reservations.shared, state.tenant_names(queued.agent_type)
+    ):
         is_closing = group.first.until_ms < state.now_ms + DISTANT_MS and not queued.duration_ms
         if is_closing and not is_last_resort:
             continue
         draw = _plan(state, group, options, members)
         if draw is None:
             continue
-        left = members - len(draw.reservation_ids)
+        left = members - draw.members
         if queued.gang and left and not is_last_resort:
             continue
         waiting = waiting or WaitingSharers(state)
@@ -95,11 +122,42 @@ def draw_new(
 
     Return how many of its members have started, including the `started` ones from before.
     """
-    members = queued.count - started
-    for draw in plan_new_draws(state, queued, members, is_last_resort=is_last_resort):
+    has_planned_ahead = False
+    draws = plan_new_draws(state, queued, queued.count - started, is_last_resort=is_last_resort)
+    while draw := next(draws, None):
+        if draw.plan.unreserved and state.queue.requests and not has_planned_ahead:
+            # The unreserved kinds may overtake pending requests. Plan their starts, and try again.
+            yield from planning.plan_starts_ahead(state, queued)
+            has_planned_ahead = True
+            members = queued.count - started
+            draws = plan_new_draws(state, queued, members, is_last_resort=is_last_resort)
+            continue
         yield from _grant(state, queued, draw, started, waited_ms=0)
-        started += len(draw.reservation_ids)
+        started += draw.members
     return started
+
+
+def start_pending(
+    state: State, group: Group, pending: PendingRequest
+) -> Generator[Event, None, int]:
+    """Grant the next start of a sharer's request that has unreserved kinds. Return the members started."""
+    queued = pending.queued
+    draw = _plan_in_turn(state, group, queued)
+    if draw and (plan_events := planning.plan_starts_ahead(state, queued)):
+        yield from plan_events
+        draw = _plan_in_turn(state, group, queued)
+    if draw is None:
+        return 0
+    yield from _grant_pending(state, pending, draw)
+    return draw.members
+
+
+def _plan_in_turn(state: State, group: Group, queued: Queued) -> Draw | None:
+    options = [each for each in sharing_options(state, queued) if _is_mixed(state, group, each[1])]
+    draw = _plan(state, group, options, queued.count if queued.gang else 1)
+    if draw is None or named_draw_ahead(state, group, queued):
+        return None
+    return None if _sharer_request_ahead(state, group, WaitingSharers(state), queued) else draw
 
 
 def check_turn(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
@@ -118,24 +176,24 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
     """Offer each shared reservation to its sharers' pending requests, up to `ADMITTED_MAX`."""
     granted = 0
     waiting = WaitingSharers(state)
-    for group in _groups(state, state.reservations.shared, waiting.types_by_sharer):
+    for group in shared_groups(state, state.reservations.shared, waiting.types_by_sharer):
         if not waiting.may_fit(group):
             continue
         turns = Turns(state, group, waiting)
-        while group.amounts.may_fit(waiting.smallest) and (pending := turns.first()):
+        while group.amounts.may_fit(waiting.smallest(group)) and (pending := turns.first()):
             if granted >= ADMITTED_MAX:
                 return  # `has_sharing_changed` stays set, so a later call continues.
             queued = pending.queued
-            options = _options(state, queued)
+            options = sharing_options(state, queued)
             # An array gets one member per turn, because each draw changes the shares.
-            draw = _plan(state, group, options, queued.count if queued.gang else 1)
+            reserved_only = [each for each in options if not _is_mixed(state, group, each[1])]
+            draw = _plan(state, group, reserved_only, queued.count if queued.gang else 1)
             if draw is None or named_draw_ahead(state, group, queued):
-                # A request that could never fit this group must not hold up the others.
-                turns.skip(keeps_capacity=_fits_if_undrawn(state, group, options))
+                turns.skip(keeps_capacity=_keeps_capacity(state, group, pending))
                 continue
             yield from _grant_pending(state, pending, draw)
-            turns.on_served(draw.demand.parts, len(draw.reservation_ids))
-            granted += len(draw.reservation_ids)
+            turns.on_served(draw.plan.reserved.parts, draw.members)
+            granted += draw.members
     state.reservations.has_sharing_changed = False
 
 
@@ -145,10 +203,10 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
     if not (reservations.shared or reservations.shared_later):
         return None
     quotas = state.tenant_names(queued.agent_type)
-    options = _options(state, queued)
+    options = sharing_options(state, queued)
     groups = (
-        *_groups(state, reservations.shared, quotas),
-        *_groups(state, reservations.shared_later, quotas),
+        *shared_groups(state, reservations.shared, quotas),
+        *shared_groups(state, reservations.shared_later, quotas),
     )
     return next(
         (group for group in groups if _fits_if_undrawn(state, group, options, ignore_quota=True)),
@@ -156,52 +214,52 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
     )
 
 
-def _groups(state: State, index: dict[str, dict[int, None]], quotas: Iterable[str]) -> list[Group]:
-    """Return the groups that are shared with any of these quotas, earliest end first.
-
-    `index` lists group IDs by quota name: `shared` for open groups, or `shared_later` for upcoming ones.
-    """
-    ids = dict.fromkeys(group_id for quota in quotas for group_id in index.get(quota, ()))
-    work.spend(5 + 2 * len(ids))
-    groups = [state.reservations.groups[group_id] for group_id in sorted(ids)]
-    return sorted(groups, key=lambda group: group.first.until_ms)
-
-
-def _options(state: State, queued: Queued) -> list[Option]:
-    """Return a request's options, or none if it cannot use a shared reservation."""
-    work.spend()
-    terms = queued.terms
-    # Gangs whose members differ, and requests that an external scheduler places, never draw. Those
-    # with a delegated budget do only with the rule `delegated_draws`.
-    if terms.roles or terms.unplaced or (terms.budget and not state.rules.delegated_draws):
-        return []
-    # An option with an unregistered kind has no `Demand`, and is left out.
-    return [
-        (number, option, demand)
-        for number, option, demand in request_options(state, queued)
-        if isinstance(demand, Demand)
-    ]
-
-
-def _ends_in_time(state: State, group: Group, queued: Queued) -> bool:
-    """Return whether a request would end within the window. A duration of 0, for none, counts as instant."""
-    first = group.first
-    return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= first.until_ms
+def _is_mixed(state: State, group: Group, option: Queued) -> bool:
+    """Return whether an option would draw some kinds from a group, and take others from the fleet."""
+    if not state.rules.ordinary_draws:
+        return False
+    reserved_count = sum(kind in group.amounts.reserved for kind, _ in option.demand)
+    return 0 < reserved_count < len(option.demand)
 
 
 def _plan(state: State, group: Group, options: list[Option], members: int) -> Draw | None:
     """Plan as many of `members` as fit and quotas allow, using the first option that works."""
     for number, option, demand in work.counted(options, 2):
-        if group.amounts.may_fit(demand.resources) and _ends_in_time(state, group, option):
-            ids = assign_members(state, group, option, demand, members)
-            allowed = _count_within_quota(state, group, option, demand, len(ids))
-            if allowed < len(ids):  # Fewer members may need another layout.
-                if allowed < required_members(state, option):
-                    continue
-                ids = assign_members(state, group, option, demand, allowed)
-            if len(ids) >= required_members(state, option):
-                return Draw(number, demand, ids)
+        if ends_in_time(state, group, option):
+            plan_option = _plan_mixed if _is_mixed(state, group, option) else _plan_reserved
+            if plan := plan_option(state, group, option, demand, members):
+                return Draw(number, plan)
     return None
+
+
+def _plan_reserved(
+    state: State, group: Group, option: Queued, demand: Demand, members: int
+) -> DrawPlan | None:
+    if not group.amounts.may_fit(demand.resources):
+        return None
+    ids = assign_members(state, group, option, demand, members)
+    allowed = _count_within_quota(state, group, option, demand, len(ids))
+    if allowed < required_members(state, option):
+        return None
+    if allowed < len(ids):  # Fewer members may need another layout.
+        ids = assign_members(state, group, option, demand, allowed)
+    return DrawPlan(demand, ids, []) if len(ids) >= required_members(state, option) else None
+
+
+def _plan_mixed(
+    state: State, group: Group, option: Queued, demand: Demand, members: int
+) -> DrawPlan | None:
+    reserved, rest = split_request(state, largest_amounts(group), option)
+    if rest is None or not group.amounts.may_fit(reserved.demand):
+        return None
+    if check_bypassed_quotas(state, group.first.event.agent_type, rest):
+        return None
+    fewest = required_members(state, option)
+    allowed = _count_within_quota(state, group, option, demand, members)
+    if allowed < fewest:
+        return None
+    plan = fleet_parts.plan_mixed(state, group, option, fewest, allowed)
+    return plan if isinstance(plan, DrawPlan) else None
 
 
 def _count_within_quota(
@@ -226,29 +284,70 @@ def _fits_if_undrawn(
     """
     for _, option, demand in options:
         members = required_members(state, option)
-        if not _ends_in_time(state, group, option):
+        if not ends_in_time(state, group, option):
             continue
         checks_quota = not ignore_quota or option.terms.budget
         if checks_quota and check_draw_quota(state, group.first, option, demand, members):
             continue
-        ids = assign_members(state, group, option, demand, members, if_undrawn=True)
-        if len(ids) == members:
+        drawn = _reserved_part(state, group, option)
+        if drawn is None:
+            continue
+        reserved = compile_pending(state, drawn)
+        if len(assign_members(state, group, drawn, reserved, members, if_undrawn=True)) == members:
             return True
     return False
+
+
+def _reserved_part(state: State, group: Group, option: Queued) -> Queued | None:
+    """Return what an option would draw, or None if it could never get its unreserved kinds."""
+    reserved, rest = split_request(state, largest_amounts(group), option)
+    if rest is None or not state.rules.ordinary_draws:
+        return option
+    payer = group.first.event.agent_type
+    if check_bypassed_quotas(state, payer, rest):
+        return None
+    is_impossible = check_satisfiable(
+        state, replace(rest, agent_type=payer), compile_pending(state, rest)
+    )
+    return None if is_impossible else reserved
+
+
+def _keeps_capacity(
+    state: State, group: Group, pending: PendingRequest, later: Queued | None = None
+) -> bool:
+    """Return whether a waiting request keeps a group's capacity, from all others or from a `later` one.
+
+    One that could never fit must not hold up the others. Nor must one whose unreserved kinds are not
+    in sight.
+    """
+    queued = pending.queued
+    if not _fits_if_undrawn(state, group, sharing_options(state, queued)):
+        return False
+    reserved, _ = split_request(state, largest_amounts(group), queued)
+    if not (_is_mixed(state, group, queued) and group.amounts.may_fit(reserved.demand)):
+        return True
+    is_contested = later is None or leaves_too_little(state, group, queued, later)
+    return is_contested and expects_fleet_kinds(state, pending)
 
 
 def _sharer_request_ahead(
     state: State, group: Group, waiting: WaitingSharers, queued: Queued
 ) -> int:
     """Return the ID of a sharer's request that keeps a group's capacity from `queued`, or 0."""
-    if not waiting.types_by_sharer:
+    if not waiting.types_by_sharer or has_claim(state, queued):
         return 0
     turns = Turns(state, group, waiting)
     while (pending := turns.first()) and turns.is_first_ahead_of(queued):
         ahead = pending.queued
-        would_exclude = turns.would_exclude(pending, queued)
-        if would_exclude and _fits_if_undrawn(state, group, _options(state, ahead)):
-            return ahead.request_id
+        if state.rules.ordinary_draws and ahead.request_id == queued.request_id:
+            break  # It is overdue, and so ranks ahead of its own priority.
+        if turns.would_exclude(pending, queued) and _keeps_capacity(state, group, pending, queued):
+            # A named draw that keeps the capacity from this request must not wait for it in turn.
+            is_mutual = (
+                queued.needs_fleet and named_draw_ahead(state, group, ahead) == queued.request_id
+            )
+            if not is_mutual:
+                return ahead.request_id
         turns.skip(keeps_capacity=False)  # Only move on: this pass grants nothing.
     return 0
 
@@ -257,7 +356,7 @@ def _grant_pending(state: State, pending: PendingRequest, draw: Draw) -> Iterato
     """Grant a waiting request's draw, and withdraw the members that an elastic gang does without."""
     queued = pending.queued
     yield from _grant(state, queued, draw, pending.started, state.now_ms - pending.queued_ms)
-    left = queued.count - len(draw.reservation_ids)
+    left = queued.count - draw.members
     if queued.gang and left:
         yield Withdrawn(queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id)
 
@@ -265,8 +364,11 @@ def _grant_pending(state: State, pending: PendingRequest, draw: Draw) -> Iterato
 def _grant(
     state: State, queued: Queued, draw: Draw, started: int, waited_ms: int
 ) -> Iterator[Event]:
-    for member, reservation_id in enumerate(draw.reservation_ids, started):
+    for member, reservation_id in enumerate(draw.plan.reservation_ids):
         drawing = replace(queued, reservation_id=reservation_id)
-        placement = draw_placement(state, drawing, draw.demand)
-        placement = replace(placement, alternative=draw.alternative)
-        yield build_grant(state, drawing, placement, member, waited_ms, is_shared_draw=True)
+        placement = replace(
+            draw.plan.placement(state, queued, member), alternative=draw.alternative
+        )
+        yield build_grant(
+            state, drawing, placement, started + member, waited_ms, is_shared_draw=True
+        )

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import ranking
@@ -61,7 +61,6 @@ class WaitingSharers:
     Attributes:
         types_by_sharer: Each sharer's agent types that have pending requests, as the numbers that
             `buckets.agent_type` holds.
-        smallest: The `(kind, amount)` minimum over those requests, without the kinds that some do not need.
     """
 
     def __init__(self, state: State) -> None:
@@ -80,22 +79,52 @@ class WaitingSharers:
         # An alternative may need less than the primary demand, so assume no minimum.
         self._needs[buckets.has_alternatives[self._slots] > 0] = 0
         least = self._needs.min(axis=0).tolist() if len(self._slots) else []
-        self.smallest = [
+        self._smallest = [
             (state.kinds.names[column], amount) for column, amount in enumerate(least) if amount
         ]
+
+    def smallest(self, group: Group) -> list[tuple[str, int]]:
+        """Return the `(kind, amount)` that every one of the requests would draw at least."""
+        if not self._state.rules.ordinary_draws:
+            return self._smallest
+        return [pair for pair in self._smallest if pair[0] in group.amounts.reserved]
 
     def may_fit(self, group: Group) -> bool:
         """Return False if what remains of a group is too little for any sharer's request."""
         work.spend(2)
-        if not group.amounts.may_fit(self.smallest):
+        if not group.amounts.may_fit(self.smallest(group)):
             return False
         return len(self.within(group, group.amounts.most_remaining())) > 0
 
     def within(self, group: Group, amounts: dict[str, int]) -> Column:
-        """Return the buckets of a group's sharers that may need no more than `amounts`."""
+        """Return the buckets of a group's sharers that may draw no more than `amounts`."""
+        fits = self._fits(amounts).all(axis=1)
+        return self._select(group, fits | self._is_mixed(group, amounts))
+
+    def mixed_within(self, group: Group, amounts: dict[str, int]) -> Column:
+        """Return those of `within` that may also need unreserved kinds."""
+        return self._select(group, self._is_mixed(group, amounts))
+
+    def _fits(self, amounts: dict[str, int]) -> Mask:
+        """Return a `(slots, kinds)` mask of the needs that `amounts` cover."""
         work.spend(40 + len(self._slots) // 10)
-        limits = [amounts.get(kind, 0) for kind in self._state.kinds.names]
-        slots: Column = self._slots[(self._needs <= limits).all(axis=1)]
+        fits: Mask = self._needs <= [amounts.get(kind, 0) for kind in self._state.kinds.names]
+        return fits
+
+    def _is_mixed(self, group: Group, amounts: dict[str, int]) -> Mask:
+        """Select the buckets that may draw up to `amounts` and take other kinds from the fleet."""
+        state = self._state
+        if not state.rules.ordinary_draws:
+            return np.zeros(len(self._slots), np.bool_)
+        is_reserved = np.array([kind in group.amounts.reserved for kind in state.kinds.names])
+        is_needed = self._needs > 0
+        is_mixed: Mask = state.queue.buckets.has_alternatives[self._slots] > 0
+        is_mixed |= is_needed[:, is_reserved].any(axis=1) & is_needed[:, ~is_reserved].any(axis=1)
+        is_mixed &= self._fits(amounts)[:, is_reserved].all(axis=1)
+        return is_mixed
+
+    def _select(self, group: Group, mask: Mask) -> Column:
+        slots: Column = self._slots[mask]
         # Draws may have emptied some buckets since this object was built.
         slots = slots[self._state.queue.buckets.status[slots] != EMPTY]
         own: Column = slots[self._belongs_to(slots, group.first.event.shared_with)]
