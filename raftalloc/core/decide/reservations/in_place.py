@@ -124,7 +124,7 @@ def _covers_draws(state: State, command: Reserve, reservation: Reservation) -> b
     drawn = Counter(dict(reservation.event.demand)) - Counter(reservation.remaining)
     if reservation.open and any(amounts.get(kind, 0) < amount for kind, amount in drawn.items()):
         return False
-    unreserved = (state.kinds.names[slot] for _, slot in reservation.unreserved if slot >= 0)
+    unreserved = (state.kinds.names[slot] for _, slot, _ in reservation.unreserved if slot >= 0)
     return amounts.keys().isdisjoint(unreserved)
 
 

@@ -85,8 +85,8 @@ def start_choices(state: State, queued: Queued) -> Iterator[Choice]:
         if part := _build_waiting_part(state, group, option):
             for run in _runs(state, group, part):
                 yield from _choices_of(state, run)
-            for run in _fallback_runs(state, group, option):
-                yield from known_choices(state, run)
+            for fallback in _fallback_runs(state, group, option):
+                yield from known_choices(state, fallback)
     if not queued.reservation_id:
         yield from known_choices(state, queued)
 

@@ -39,10 +39,10 @@ def add_unreserved(
     failures = []
     for extra in [choice for _, choice in choices] or [unreserved]:
         rejection = _check_quota(state, group.first, queued, extra)
-        plan = rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
-        if isinstance(plan, DrawPlan):
-            return plan
-        failures.append(plan)
+        result = rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
+        if isinstance(result, DrawPlan):
+            return result
+        failures.append(result)
     return next((each for each in failures if each.code == rejections.QUOTA_EXCEEDED), failures[0])
 
 
