@@ -1,5 +1,7 @@
 """A draw is an ordinary request for its unreserved kinds, and starts in a window that fits it."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftalloc.core.model import rejections
@@ -119,6 +121,24 @@ def test_later_draws_leave_the_reserved_kinds_to_a_planned_one():
     harness.submit(allocate("small", gpu=1000, wait_ms=DAY, **NAMED))
     harness.advance(30 * MINUTE)
     assert (waits(harness), waits(harness, "small")) == ([(20 * MINUTE, 1)], [])
+
+
+def test_lower_booking_leaves_room_for_a_waiting_draw():
+    harness = Harness(GPU_NODE, reserve(**GPUS), low(cpu=8, duration_ms=HOUR), training(**NAMED))
+    window = {"start_ms": 0, "earliest": True, "duration_ms": DAY}
+    assert harness.submit(reserve("b", cpu=8, priority=LOW, **window)).status == DONE
+    harness.advance(HOUR)
+    assert waits(harness) == [(HOUR, 1)]
+
+
+def test_draw_keeps_its_unreserved_kinds_in_an_extended_window():
+    booking = reserve(name="gpus", **GPUS)
+    harness = Harness(GPU_NODE, booking, training(duration_ms=0, reservation="gpus"))
+    assert harness.submit(replace(booking, duration_ms=DAY)).status == DONE
+    other = reserve("b", start_ms=12 * HOUR, duration_ms=HOUR, cpu=8)
+    assert code_of(harness.submit(other)) == rejections.NO_CAPACITY
+    harness.advance(12 * HOUR)
+    assert len(harness.live_grants()) == 1
 
 
 def test_gang_preempts_on_each_reserved_node():

@@ -21,7 +21,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.start_search import start_behind
-from raftalloc.core.scheduler.feasibility import options_within_quota
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import choices_within_quota
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -48,7 +48,7 @@ class Backlog:
         # The requests of a bucket have the same demand and quota.
         samples = {pending.slot: pending.queued for pending in work.counted(requests, 1)}
         self._demands: dict[int, list[Demand]] = {
-            slot: [demand for _, demand in options_within_quota(state, queued)]
+            slot: [demand for _, demand in choices_within_quota(state, queued)]
             for slot, queued in work.counted(samples.items(), 20)
         }
         self._unplanned: Counter[int] = Counter()  # Members by request ID.

@@ -53,7 +53,8 @@ class PlansAhead:
     def _is_in_backlog(self, pending: PendingRequest) -> bool:
         is_higher = pending.queued.priority > self._command.priority
         is_older = pending.index <= self._last_index
-        return self._with_backlog and is_higher and is_older and not pending.queued.reservation_id
+        needs_fleet = pending.queued.needs_fleet or not pending.queued.reservation_id
+        return self._with_backlog and is_higher and is_older and needs_fleet
 
     @cached_property
     def _backlog(self) -> Backlog:
