@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.quantities import NODE, format_quantity, kind_scope
 from raftalloc.errors import Rejected
 
@@ -16,14 +16,14 @@ HOSTNAME_KEY: Final = "hostname"
 
 
 def needs_node(request: allocator_pb2.AllocateRequest) -> bool:
-    """Return whether a request may need a node. Only `uses_node` can tell for custom kinds."""
+    """Return whether a request may need a node. Only `uses_node` can tell for custom kinds and caches."""
     return bool(_possible_node_kinds(request))
 
 
 async def uses_node(client: Client, request: allocator_pb2.AllocateRequest) -> bool:
     """Return whether a request needs a node, asking the cluster if that depends on custom kinds."""
     kinds = _possible_node_kinds(request)
-    if kinds and all(map(is_custom_kind, kinds)):
+    if kinds and all(map(has_open_scope, kinds)):
         providers = fleet_pb2.ListNodesRequest(providers_only=True)
         async for provider in client.fleet.list_all_nodes(providers):
             kinds -= set(provider.capacity)

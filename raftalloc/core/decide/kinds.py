@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import has_open_scope, is_cache_subtype, is_custom_kind
 from raftalloc.core.model.events import (
     Event,
     KindDefined,
@@ -13,10 +13,15 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import KINDS_MAX, PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
-from raftalloc.core.state.unused_kinds import unused_kinds
+from raftalloc.core.state.unused_kinds import is_unsupplied, unused_kinds
 
 OPERATOR_HEADROOM = 16
 """The last kinds, which a scoped caller's quotas cannot take."""
+
+
+def can_have_either_scope(state: State, kind: str) -> bool:
+    """Return whether nodes and providers may both be the first to offer a kind."""
+    return has_open_scope(kind) if state.rules.shared_caches else is_custom_kind(kind)
 
 
 def define_kinds(
@@ -34,10 +39,13 @@ def define_kinds(
     """
     kinds = list(kinds)
     new = []
-    moved = []  # Custom kinds that the other sort of supplier has offered.
+    moved = []  # Kinds that the other sort of supplier has offered.
     for kind in kinds:
         if state.kinds.column(kind) >= 0:
-            if is_custom_kind(kind) and offered_by not in (None, state.kinds.scope(kind)):
+            if can_have_either_scope(state, kind) and offered_by not in (
+                None,
+                state.kinds.scope(kind),
+            ):
                 moved.append(kind)
         elif offered_by is None and is_custom_kind(kind):
             return Rejection(rejections.UNKNOWN_KIND, f"{field}.{kind}", kind)
@@ -49,13 +57,14 @@ def define_kinds(
     excess = len(state.kinds) + len(new) - limit if new else 0
     unused = unused_kinds(state) if state.rules.reused_kinds and (moved or excess > 0) else []
     for kind in moved:
-        if kind not in unused:
+        # A quota or a price can name a cache before its first registration.
+        if kind not in unused and not (is_cache_subtype(kind) and is_unsupplied(state, kind)):
             return Rejection(rejections.WRONG_SCOPE, f"{field}.{kind}", kind)
     spare = [kind for kind in unused if kind not in kinds]
     if excess > len(spare):
         return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", limit),))
     replaced = dict(zip((*moved, *new), (*moved, *spare), strict=False))
     for kind in (*moved, *new):
-        is_provided = offered_by == PROVIDER and is_custom_kind(kind)
+        is_provided = offered_by == PROVIDER and can_have_either_scope(state, kind)
         yield KindDefined(kind, is_provided, replaces=replaced.get(kind, ""))
     return None

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event
-from raftalloc.core.decide.kinds import define_kinds
+from raftalloc.core.decide.kinds import can_have_either_scope, define_kinds
 from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
@@ -30,7 +30,6 @@ from raftalloc.core.model.commands import (
     RemoveNode,
     Uncordon,
 )
-from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CANCELLED,
@@ -126,7 +125,7 @@ def _check_registration(
     """Reject a mix-up of node and provider, or one more row than the fleet may have."""
     scope = PROVIDER if node.provider else NODE
     for kind, _ in node.capacity:
-        if kind_scope(kind) != scope and not is_custom_kind(kind):
+        if kind_scope(kind) != scope and not can_have_either_scope(state, kind):
             return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
     takes_ordered_node_id = node.provider and node.node_id in state.pools.managed
     if takes_ordered_node_id or (existing is not None and existing.provider != node.provider):

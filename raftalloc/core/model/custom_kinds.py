@@ -53,6 +53,15 @@ def is_custom_kind(kind: str) -> bool:
     return match is not None and _is_available(match[1])
 
 
+def is_cache_subtype(kind: str) -> bool:
+    return kind.startswith("cache.")
+
+
+def has_open_scope(kind: str) -> bool:
+    """Return whether the first registration of a kind decides if nodes or providers offer it."""
+    return is_cache_subtype(kind) or is_custom_kind(kind)
+
+
 @lru_cache(1024)
 def _is_available(base: str) -> bool:
     name = re.sub("[_-]", "", base)

@@ -32,7 +32,7 @@ from raftalloc.core.model.commands import (
     SetQueue,
 )
 from raftalloc.core.model.constraints import needs_rules_2
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import is_cache_subtype, is_custom_kind
 from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import is_billed_kind
 from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5
@@ -133,6 +133,7 @@ def required_rules(command: Command) -> int:
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
+        RULES_5 if offers_shared_cache(command) else RULES_1,
         *_added_fields_in_use(command).values(),
     )
 
@@ -145,6 +146,14 @@ def offered_kinds(command: Command) -> list[str]:
         keys = [key.partition(".") for key, _ in command.values + command.discovered]
         return [name for group, _, name in keys if group == "capacity"]
     return []
+
+
+def offers_shared_cache(command: Command) -> bool:
+    """Return whether a command offers a subtype of `cache` on a provider."""
+    is_provider = (
+        isinstance(command, commands.RegisterNode | commands.MergeNode) and command.provider
+    )
+    return is_provider and any(map(is_cache_subtype, offered_kinds(command)))
 
 
 def _limited_kinds(command: Command) -> list[str]:

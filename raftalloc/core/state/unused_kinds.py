@@ -38,12 +38,23 @@ def unused_kinds(state: State) -> list[str]:
     return list(unused)
 
 
+def is_unsupplied(state: State, kind: str) -> bool:
+    """Return whether only quotas and prices refer to a defined kind, so that its scope can change."""
+    if state.quotas.used[:, state.kinds.column(kind)].any():
+        return False
+    return not any(kind in names for names in work.counted(_supply_and_demand(state), 2))
+
+
 def _references(state: State) -> Iterator[Iterable[str]]:
     """Yield the kinds that each stored record names."""
     for spec in state.quotas.specs.values():
         yield spec.kinds
         yield spec.adjusted_kinds
     yield (price.kind for price in state.prices.prices)
+    yield from _supply_and_demand(state)
+
+
+def _supply_and_demand(state: State) -> Iterator[Iterable[str]]:
     yield from (dict(pool.capacity) for pool in state.pools.by_name.values())
     yield from (dict(each.capacity) for each in state.pools.machines.values())
     yield from (dict(each.shares) for each in state.fleet.load_reports.by_row.values())

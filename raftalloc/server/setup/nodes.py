@@ -14,7 +14,7 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import Config
 from raftalloc.core.model import access, node_layers, quantities
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
@@ -113,7 +113,7 @@ def parse_node(
     request.capacity.update(parse_limits(settings, field="capacity"))
     for kind in request.capacity:
         is_misplaced = (quantities.kind_scope(kind) == quantities.PROVIDER) != provider
-        if is_misplaced and not is_custom_kind(kind):
+        if is_misplaced and not has_open_scope(kind):
             owner = "node" if provider else "provider"
             raise InvalidRequest(kind, f"is a {owner} resource", f"declare it under {owner}s")
     gpus, rest = divmod(request.capacity.get(GPU, 0), quantities.DEVICE_UNITS)

@@ -11,7 +11,7 @@ import numpy as np
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array, Names
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.events import (
     CORDONED,
     READY,
@@ -129,7 +129,7 @@ class Inventory:
 
     def scope(self, kind: str) -> int:
         """Return `NODE` or `PROVIDER`. A custom kind has the scope of its present suppliers."""
-        if is_custom_kind(kind) and kind in self.kinds:
+        if has_open_scope(kind) and kind in self.kinds:
             offered = self.fleet.matrix.capacity[list(self.fleet.providers()), self.kinds[kind]]
             return PROVIDER if offered.any() else NODE
         return kind_scope(kind)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import PROVIDER, display_unit, format_quantity, kind_scope
 from raftalloc.core.model.rejections.codes import (
@@ -80,7 +80,7 @@ def describe(rejection: Rejection) -> str:
         if kind:
             values["kind"] = kind
     values["supplier"] = "provider" if kind_scope(rejection.subject) == PROVIDER else "node"
-    if is_custom_kind(rejection.subject):
+    if has_open_scope(rejection.subject):
         values["supplier"] = "node or provider"
     template, _ = _select_wording(rejection)
     if rejection.lost_nodes:
@@ -187,7 +187,7 @@ def _variant_key(rejection: Rejection) -> str:
         return field + NO_MATCH
     kind = field.removeprefix("resources.")
     if code == UNSATISFIABLE and numbers.get(f"largest.{kind}") == 0:
-        if is_custom_kind(kind):
+        if has_open_scope(kind):
             return CUSTOM_KIND
         if kind_scope(kind) == PROVIDER:
             return NO_PROVIDER
@@ -195,7 +195,7 @@ def _variant_key(rejection: Rejection) -> str:
     if (
         code == WRONG_SCOPE
         and field.endswith(f".{rejection.subject}")
-        and is_custom_kind(rejection.subject)
+        and has_open_scope(rejection.subject)
     ):
         return CUSTOM_KIND
     if field == "duration_ms" and "request" in numbers:

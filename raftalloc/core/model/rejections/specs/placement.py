@@ -233,7 +233,7 @@ SPECS: Final = (
         message="{subject} can only be offered by a {supplier}",
         remedy=(
             "register db_connections, query_capacity and api_quota on providers, and all "
-            "other resources on nodes"
+            "other resources on nodes; a provider can also offer a subtype of cache, such as cache.redis"
         ),
         variants=(
             Variant(
