@@ -1,4 +1,4 @@
-"""Fill numba's cache. Otherwise every new replica spends up to a minute compiling the fast path."""
+"""Fill numba's cache. Otherwise replicas use the slow path until a load has had the kernel compiled."""
 
 import gc
 

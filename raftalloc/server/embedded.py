@@ -30,6 +30,7 @@ from raftalloc.server.setup.plan import Plan
 from raftalloc.server.setup.quotas import quota_defaults
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.context import system_ports
+from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import open_replica
 from raftalloc.storage.directory import IDENTITY
 from raftalloc.system import SystemClock
@@ -125,6 +126,7 @@ async def open_embedded(
         directory=config.storage.data_dir,
         on_fatal=_log_fatal,
     )
+    replica.observe("kernel", KERNEL_LOADER.observe)
     embedded = EmbeddedReplica(replica, config)
     try:
         await replica.wait_until_leader()

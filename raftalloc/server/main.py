@@ -7,9 +7,7 @@ immediately. A shutdown that a hung disk blocks ends with code 70, 12 s after `t
 The data directory is safe against SIGKILL.
 
 If DNS does not respond at startup, the replica waits. A name that does not exist gives exit code
-78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78. If the
-installation is read-only, set `NUMBA_CACHE_DIR` to a writable directory, or the fast path is
-compiled on every start.
+78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78.
 """
 
 from __future__ import annotations
@@ -134,6 +132,7 @@ async def serve(
     running = await open_replica(
         config, replica.replica_id, ports=ports, directory=directory, on_fatal=_exit_on_fatal
     )
+    running.observe("kernel", KERNEL_LOADER.observe)
     evictor = Evictor(ports.clock, config.raft.election_max_ms / 1000)
     grpc_server = GrpcServer(
         running.dispatcher,

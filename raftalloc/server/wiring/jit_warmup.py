@@ -1,76 +1,187 @@
-"""Load the compiled fast-path kernel in the background during startup.
+"""Load the fast-path kernel in the background, and compile it once a load would use it.
 
-Loading takes about 0.5 s and 30 MB from numba's disk cache, which `scripts/install` fills, or up to
-a minute if the kernel must be compiled. Until then, or without numba, the slow path makes
-identical decisions.
+Loading takes about 0.5 s and 30 MB from numba's disk cache. Compiling takes minutes of CPU time and
+hundreds of MB, so a separate process does it, once for all replicas of an installation. Until then,
+or without numba, the slow path makes identical decisions.
 """
 
 from __future__ import annotations
 
+import fcntl
 import gc
+import os
+import stat
+import subprocess
+import sys
+import tempfile
 import threading
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.fastpath import kernel, runner
+from raftalloc.core.fastpath.job_arrays import count_requested
 from raftalloc.memory import evict_library_pages
+from raftalloc.service.fsm.kernel_cache import NotCompiled, load_cached
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
     from raftalloc.ports import Clock
+    from raftalloc.service.fsm.engine import AppliedEntry
 
 logger = get_logger(__name__)
 
 WAIT_SECONDS: Final = 5.0
-"""Long enough to load from the cache, but not to compile."""
+"""Long enough to load from the cache."""
+COMPILE_AFTER_COMMANDS: Final = 1_000
+"""The number of batched commands that shows a use for the kernel."""
 _POLL_SECONDS: Final = 0.01
 
 
 class KernelLoader:
-    """The process-wide background load of the kernel."""
+    """Loads one kernel in a thread, which holds the GIL for about 20 ms at a time."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        load: Callable[..., bool] = lambda **options: kernel.KERNEL.load(**options),
+        compiler: Sequence[str] = ("-m", "raftalloc.server.worker.compiler"),
+        source: str = kernel.__file__,
+    ) -> None:
+        """`compiler` has the arguments of the Python process that fills the cache of `source`."""
+        self._load = load
+        self._compiler = compiler
+        self._source = source
         self._thread: threading.Thread | None = None
+        self._owns_process = False
+        self._cache_directory = ""
+        self._is_settled = False
+        self._commands = 0
 
     def start(self) -> None:
-        """Start the loader thread, which holds the GIL for about 20 ms at a time."""
-        self._thread = threading.Thread(target=_load, name="kernel", daemon=True)
-        self._thread.start()
+        """Load the kernel if it is cached. Only a daemon calls this, at startup."""
+        self._owns_process = True
+        self._run(self._load_cached)
 
-    async def wait(self, clock: Clock) -> None:
-        """Wait up to `WAIT_SECONDS` for the kernel.
+    def observe(self, applied: AppliedEntry) -> None:
+        """Count an entry's batched commands, and get the kernel once there have been enough."""
+        if self._is_settled or self._commands >= COMPILE_AFTER_COMMANDS:
+            return
+        if runner.is_batch(applied.commands):
+            self._commands += max(len(applied.commands), count_requested(applied.commands))
+            if self._commands >= COMPILE_AFTER_COMMANDS:
+                self._run(self._load_or_compile)
+
+    async def wait(self, clock: Clock, seconds: float = WAIT_SECONDS) -> None:
+        """Wait for a load that is under way.
 
         Call this before catching up on batches: the slow path takes about ten times as long and
         also delays the loader.
         """
-        deadline = clock.monotonic() + WAIT_SECONDS
+        deadline = clock.monotonic() + seconds
         while self._thread is not None and self._thread.is_alive() and clock.monotonic() < deadline:
             await clock.sleep(_POLL_SECONDS)
+
+    def _run(self, step: Callable[[], None]) -> None:
+        previous = self._thread
+
+        def run() -> None:
+            if previous is not None:
+                previous.join()
+            if self._is_settled:
+                return
+            try:
+                step()
+            except NotCompiled:
+                logger.info("batches use the slow path until a load needs the fast path compiled")
+            except Exception:
+                logger.exception("the fast path cannot be loaded; batches use the slow path")
+            if self._owns_process:
+                gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
+                evict_library_pages("llvmlite")  # The compiler's 100 MB are no longer needed.
+
+        self._thread = threading.Thread(target=run, name="kernel", daemon=True)
+        self._thread.start()
+
+    def _load_cached(self) -> None:
+        """Raise `NotCompiled` on a miss, or another exception if no cache can be used."""
+        try:
+            is_loaded = load_cached(self._cache_directory, self._load)
+        except NotCompiled:
+            raise
+        except Exception as error:  # A read-only, full or damaged cache raises many types.
+            if self._cache_directory:
+                raise
+            logger.info("caching the fast path in a temporary directory", error=str(error))
+            self._cache_directory = _private_cache_directory()
+            is_loaded = load_cached(self._cache_directory, self._load)
+        self._settle(is_loaded=is_loaded)
+
+    def _load_or_compile(self) -> None:
+        try:
+            with _locked(self._source):
+                with suppress(NotCompiled):
+                    self._load_cached()  # Another process may have compiled it.
+                    return
+                self._compile()
+            self._load_cached()
+        except _CompilerKilled:
+            raise
+        except Exception as error:  # noqa: BLE001 - see `_load_cached`
+            logger.warning(
+                "compiling the fast path in this process, without a cache; "
+                "set NUMBA_CACHE_DIR to an empty, writable directory to speed up later starts",
+                error=repr(error),
+            )
+            self._settle(is_loaded=self._load(cache=False))
+
+    def _compile(self) -> None:
+        logger.info("compiling the fast path in a low-priority process")
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        if self._cache_directory:
+            environment["NUMBA_CACHE_DIR"] = self._cache_directory
+        command = [sys.executable, "-P", *self._compiler]
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment
+        ) as process:
+            exit_code = process.wait()
+        if exit_code < 0:  # It may have run out of memory, which must not hit the replica next.
+            raise _CompilerKilled(f"the compiler was ended by signal {-exit_code}")
+
+    def _settle(self, *, is_loaded: bool) -> None:
+        self._is_settled = True
+        if is_loaded:
+            logger.info("compiled fast path is enabled")
+        else:
+            logger.info("numba is not installed; batches use the slow path")
 
 
 KERNEL_LOADER: Final = KernelLoader()
 
 
-def _load_with_fallback() -> bool:
-    try:
-        return KERNEL.load()
-    except Exception as error:  # noqa: BLE001 - a read-only, full or damaged cache raises many types
-        logger.warning(
-            "compiling the fast path without a cache; "
-            "set NUMBA_CACHE_DIR to an empty, writable directory to speed up later starts",
-            error=str(error),
-        )
-    return KERNEL.load(cache=False)
+class _CompilerKilled(Exception):
+    pass
 
 
-def _load() -> None:
-    try:
-        loaded = _load_with_fallback()
-    except Exception:
-        logger.exception("the fast path cannot be compiled; batches use the slow path")
-        return
-    if loaded:
-        gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
-        evict_library_pages("llvmlite")  # The compiler's 100 MB are no longer needed.
-        logger.info("compiled fast path is enabled")
-    else:
-        logger.info("numba is not installed; batches use the slow path")
+@contextmanager
+def _locked(path: str) -> Iterator[None]:
+    """Lock a file of the installation. That needs no write access, and ends with the process."""
+    with open(path, "rb") as file:
+        with suppress(OSError):  # Without locks, as on NFS, each replica compiles.
+            fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # A forked child would keep the lock after the close.
+                fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def _private_cache_directory() -> str:
+    """Return a directory that only this user can write. The cache holds code that will run."""
+    path = Path(tempfile.gettempdir(), f"raftalloc-kernel-{os.geteuid()}")
+    path.mkdir(mode=0o700, exist_ok=True)
+    status = path.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o022:
+        raise PermissionError(f"{path} is not a private directory")
+    return str(path)

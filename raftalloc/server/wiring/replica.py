@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock
     from raftalloc.server.wiring.components import Components
     from raftalloc.server.wiring.context import Ports
+    from raftalloc.service.fsm.engine import AppliedEntry
     from raftalloc.tracing.spans import Tracer
 
 LEAD_POLL_SECONDS: Final = 0.002
@@ -132,6 +133,10 @@ class RunningReplica:
     def on_snapshot_installed(self, name: str, callback: Callable[[], None]) -> None:
         """Call the observer `name` after a snapshot from another replica has replaced the state."""
         self._engine.on_snapshot_install(self._engine.guard.wrap(name, callback))
+
+    def observe(self, name: str, callback: Callable[[AppliedEntry], None]) -> None:
+        """Call `callback` after each entry. Its errors are logged under `name`."""
+        self._engine.subscribe(self._engine.guard.wrap(name, callback))
 
     def unhealthy_reason(self) -> str:
         """Describe the permanent failure, or return "" if healthy."""

@@ -29,6 +29,7 @@ from raftalloc.core.model.events import Ended, EntrySkipped, EventRecord
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import NewerRules
 from raftalloc.errors import DataDirectoryError
+from raftalloc.service.fsm.kernel_cache import load_cached
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -123,9 +124,9 @@ class Replayer:
         self._commands += commands
         try:
             return KERNEL.run is not None or (
-                self._commands > KERNEL_LOAD_COMMANDS and KERNEL.load()
+                self._commands > KERNEL_LOAD_COMMANDS and load_cached()
             )
-        except Exception:  # noqa: BLE001 - numba's cache is unusable; folding gives the same state
+        except Exception:  # noqa: BLE001 - numba's cache is empty or unusable; folding gives the same state
             self._redecide = False
             return False
 

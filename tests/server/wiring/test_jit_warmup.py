@@ -1,18 +1,92 @@
-"""The daemon's background load of the kernel."""
+"""Loading and compiling the kernel, with a tiny function in its place."""
 
 from __future__ import annotations
 
-from unittest.mock import Mock, call
+import asyncio
+import os
+import sys
+import tempfile
+from types import SimpleNamespace
 
-from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.server.wiring.jit_warmup import KernelLoader
+import pytest
+
+from raftalloc.core.model.commands import CommandEnvelope, Origin
+from raftalloc.server.wiring.jit_warmup import COMPILE_AFTER_COMMANDS, KernelLoader
 from raftalloc.system import SystemClock
+from tests.core.support.commands import allocate
+
+pytestmark = pytest.mark.slow
+
+STAND_IN = """
+import os
+from raftalloc.server.worker.compiler import prepare
+
+def add(number):
+    return number + 1
+
+def load():
+    import numba
+    return numba.njit(cache=True)(add)(1) == 2
+
+if __name__ == "__main__":
+    prepare()
+    with open(__file__ + ".runs", "a") as runs:
+        print(os.nice(0), file=runs)
+    from stand_in import load
+    os._exit(0 if load() else 1)
+"""
 
 
-def test_unusable_cache_is_bypassed(run, monkeypatch):
-    load = Mock(side_effect=[RuntimeError("no locator available"), False])
-    monkeypatch.setattr(KERNEL, "load", load)
-    loader = KernelLoader()
-    loader.start()
-    run(loader.wait(SystemClock()))
-    assert load.call_args_list == [call(), call(cache=False)]
+@pytest.fixture
+def source(tmp_path, monkeypatch):
+    path = tmp_path / "stand_in.py"
+    path.write_text(STAND_IN)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    yield path
+    sys.modules.pop("stand_in", None)
+
+
+def build_loader(source, loads):
+    def load():
+        loads.append(__import__("stand_in").load())
+        return True
+
+    return KernelLoader(load, [str(source)], str(source))
+
+
+def entry(count):
+    return SimpleNamespace(commands=[CommandEnvelope(allocate(cpu=1, count=count), Origin())])
+
+
+async def settle(*loaders):
+    await asyncio.gather(*(each.wait(SystemClock(), 150) for each in loaders))
+
+
+def test_cached_kernel_loads_without_compiling():
+    script = "from raftalloc.service.fsm.kernel_cache import load_cached; assert load_cached()"
+    assert os.spawnv(os.P_WAIT, sys.executable, [sys.executable, "-c", script]) == 0
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_only):
+    if is_read_only:  # A file in the directory's place also stops root.
+        source.with_name("__pycache__").touch()
+        monkeypatch.setenv("XDG_CACHE_HOME", str(source))
+    runs = source.with_name("stand_in.py.runs")
+    loads = []
+    loaders = [build_loader(source, loads) for _ in range(3)]
+    for loader in loaders:
+        loader.start()
+        for _ in range(COMPILE_AFTER_COMMANDS):
+            loader.observe(entry(1))
+    run(settle(*loaders), 160)
+    assert (runs.exists(), loads) == (False, [])
+
+    for loader in loaders:
+        loader.observe(entry(COMPILE_AFTER_COMMANDS))
+    run(settle(*loaders), 160)
+    assert runs.read_text().split() == ["19"], "one compiler ran, at the lowest priority"
+    assert loads == [True] * 3
