@@ -187,6 +187,15 @@ def _memory_share(process: psutil.Process) -> int:
     return 1024 * sum(map(int, sizes)) if sizes else process.memory_info().rss
 
 
+def process_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, or 0 if it has exited."""
+    try:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.Error:
+        return 0.0
+    return times.user + times.system
+
+
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, or 0 if it is missing or a zombie."""
     try:

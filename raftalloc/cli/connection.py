@@ -120,6 +120,10 @@ class Connection:
             )
         return find_client_tls(self.endpoints)
 
+    def has_credentials(self) -> bool:
+        """Return whether the caller may be a tenant. Without credentials, it is the principal `local`."""
+        return bool(os.environ.get("RAFTALLOC_TOKEN") or self.tls())
+
     def call(self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
         """Run `operation` with a new client, close the client and return the result."""
 
@@ -201,7 +205,7 @@ def _with_connection(
     ) -> None:
         as_json |= _is_json(output_format)
         with exit_on_error(as_json=as_json, command=run):
-            config = load_config(cluster_config) if cluster_config else None
+            config = _load_cluster(cluster_config) if cluster_config else None
             endpoints, source = find_endpoints(endpoint, config)
             connection = Connection(endpoints, timeout, as_json, stale, config, source)
             command(connection, **group_arguments(parameters, values))
@@ -217,6 +221,20 @@ def _with_connection(
         *extra_options,
     ]
     return with_flat_signature(run, command, parameters, common)
+
+
+def _load_cluster(path: Path) -> Config:
+    """Load a cluster's file. For one without replicas, load the running cluster that includes it."""
+    try:
+        return load_config(path)
+    except ConfigError:
+        from raftalloc.agent.allocators import (
+            find_cluster_of,
+        )  # Deferred: psutil is slow to import.
+
+        if running := find_cluster_of(path):
+            return load_config(running)
+        raise
 
 
 def local_command(command: Callable[..., None]) -> Callable[..., None]:

@@ -12,17 +12,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
+from raftalloc.agent.allocators import find_cluster_of
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
-from raftalloc.config import find_client_tls, load_config
+from raftalloc.config import find_client_tls, load_config, load_connection
 from raftalloc.config.clients import ENDPOINTS_VARIABLE
 from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
 from raftalloc.config.user import load_saved_connection
 from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.installation import require_complete
-from raftalloc.manager.machine_claim import MachineClaim
+from raftalloc.manager.machine_claim import MachineClaim, up_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,7 +47,10 @@ def find_cluster(target: Target) -> Target | None:
     if target.config_path is not None:
         config = load_config(target.config_path, embedded=True)
         if not config.replicas:
-            return None
+            running = target.data_dir is None and find_cluster_of(target.config_path)
+            if not running:
+                return None
+            config = load_connection(running)
         if target.data_dir is not None:
             problem = f"is for an embedded replica, but {config.path} lists replicas"
             raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
@@ -96,7 +100,17 @@ def _open_embedded(
 ) -> EmbeddedBackend:
     if target.token:
         raise InvalidRequest("token", "is for a cluster", "pass endpoints as well, or omit it")
-    backend = EmbeddedBackend.share(directory, config)
+    try:
+        backend = EmbeddedBackend.share(directory, config)
+    except DataDirectoryError as error:
+        if config is None or not isinstance(error.__cause__, BlockingIOError):
+            raise
+        # The directory is locked. The general advice would start a cluster without the file's set-up.
+        change = "" if target.data_dir is None else " without data_dir"
+        raise DataDirectoryError(
+            f"{str(error).rpartition('; ')[0]}; to share one allocator between processes, stop that "
+            f"one, run `{up_command(config.path)}`, and start the programs again{change}"
+        ) from error.__cause__
     if target.data_dir is None:  # An explicit directory is private on purpose, as in a test.
         backend.machine_claim.make()
     return backend
@@ -149,7 +163,7 @@ class EmbeddedBackend:
 
         self._directory = directory
         self._users = 0
-        self.machine_claim = MachineClaim(directory)
+        self.machine_claim = MachineClaim(directory, config.path if config else "")
         self.thread = LoopThread()
         try:
             self._replica = self.thread.block_on(

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftalloc.agent.allocators import running_allocators
+from raftalloc.agent.allocators import running_allocators, running_config
 from raftalloc.agent.host import process_start_ticks
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.user import AllocatorRecord, load_saved_connection
 from raftalloc.errors import ConfigError
-from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +27,8 @@ _log = logging.getLogger(__name__)
 class MachineClaim:
     """An embedded replica's entry among the user's running allocators."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, config_path: str = "") -> None:
+        self._config_path = config_path
         process = os.getpid(), process_start_ticks(os.getpid())
         self._record = AllocatorRecord("embedded", str(directory), (process,))
         self._is_made = False
@@ -55,11 +56,14 @@ class MachineClaim:
         others = [each for each in running_allocators() if each != self._record]
         clusters = [Path(each.directory) for each in others if each.kind == "cluster"]
         for directory in dict.fromkeys([find_local_directory().resolve(), *clusters]):
-            if config_path := _running_config(directory):
+            if config_path := running_config(directory):
                 remedy = f"to use the cluster, pass config_path={config_path!r}"
                 yield f"a cluster is running in {directory}", remedy
         if embedded := [each.directory for each in others if each.kind == "embedded"]:
             remedy = "to share one, run `raftalloc up --detach --register` and pass its config_path"
+            if self._config_path:
+                command = up_command(self._config_path)
+                remedy = f"to share one, stop both, run `{command}` and give both that file"
             yield f"another is running in {embedded[0]}", remedy
         with suppress(ConfigError):
             saved = load_saved_connection()
@@ -68,10 +72,6 @@ class MachineClaim:
                 yield f"this machine is the node {saved.node_id} of a cluster", remedy
 
 
-def _running_config(directory: Path) -> str:
-    """Return the configuration path of the cluster that is running in `directory`, or ""."""
-    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-        record = read_small_json(directory / "run.json")
-        if any(process_start_ticks(row["pid"]) for row in record["replicas"].values()):
-            return str(record["config"])
-    return ""
+def up_command(config_path: str) -> str:
+    """Return the command that starts a cluster which the managers of a file then share."""
+    return f"raftalloc up --detach --config {shlex.quote(os.path.abspath(config_path))}"

@@ -45,10 +45,10 @@ def test_a_file_without_effect_is_named(main, line, problem):
 
 
 def test_capacity_above_the_rate_limit_is_named(main):
-    policies = "policies: {throttling: {api_rate_limit: 1000}}"
+    policies = "policies: {throttling: {api_rate_limit: 600}}"
     main.with_name("allocation_policies.yaml").write_text(policies)
     (note,) = notes(main)
-    assert "api_quota=6000/min, but rate limit llm allows 1000/min" in note
+    assert "api_quota=1000/min, but rate limit llm allows 600/min" in note
 
 
 def test_a_file_cannot_override_itself(main):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
+from raftalloc.cli.commands.cluster.default_role import needs_attention
 from raftalloc.cli.commands.cluster.status_problems import find_problems, find_warnings
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import find_leader, member_ids
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_SECONDS = 5.0
 """A replica that does not respond within this time is reported as down."""
+_ACCESS_TIMEOUT_SECONDS = 2.0
+"""Without a leader, the bindings cannot be read, and `status` must still end soon."""
 DIGEST_TIMEOUT_SECONDS = 30.0
 DIGEST_LEADS_MS = (300, 1000, 1500)
 """How far ahead each attempt schedules a common digest, so that the request arrives in time."""
@@ -132,6 +135,7 @@ def status(
         )
     else:
         _print_status(statuses, summary)
+        _print_default_role_warning(connection, statuses)
         output.print_line(f"connection: {source}")
         for problem in problems + warnings:
             output.print_line(f"warning: {problem.text}", note=problem.remedy, error=True)
@@ -380,8 +384,14 @@ def _print_lenient_bindings_warning(response: admin_pb2.StatusResponse) -> None:
         )
 
 
-def _print_default_role_warning(role: str) -> None:
-    if role not in ("", "none"):
+def _print_default_role_warning(connection: Connection, statuses: Statuses) -> None:
+    responses = _successful_responses(statuses)
+    latest = _latest_status(responses)
+    if latest is None or (role := latest.default_role) in ("", "none"):
+        return
+    brief = replace(connection, timeout=min(connection.timeout, _ACCESS_TIMEOUT_SECONDS))
+    replica_ids = {name for each in responses for name in member_ids(each)}
+    if brief.call(lambda client: needs_attention(client, connection.tls(), replica_ids)):
         rights = ", which can change nodes, quotas and replicas" if role == "legacy" else ""
         output.print_line(
             f"warning: every certificate without a binding has the role {role}{rights}",
@@ -463,7 +473,6 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
                 error=True,
             )
         _print_rules_notice(latest.rules_version, responses)
-        _print_default_role_warning(latest.default_role)
         _print_lenient_bindings_warning(latest)
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)

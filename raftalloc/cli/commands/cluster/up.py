@@ -10,18 +10,25 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.live import Live
 
-from raftalloc.agent.allocators import running_clusters
+from raftalloc.agent.allocators import running_allocators, running_clusters
+from raftalloc.agent.host import process_cpu_seconds
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.cli import listen_host, output
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
+from raftalloc.cli.local_cluster import (
+    DEFAULT_DIRECTORY,
+    START_SECONDS,
+    GroupError,
+    LocalCluster,
+    find_leader,
+)
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.config import load_config
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.document import Document
-from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
 from raftalloc.installation import require_complete
 from raftalloc.security.names import is_loopback
 
@@ -115,6 +122,7 @@ def up(
         )
     if config is not None:
         _note_unapplied_settings(cluster, config)
+    _warn_of_embedded_replicas()
     asyncio.run(
         _run_detached(cluster, as_json=as_json, register=register)
         if detach
@@ -206,6 +214,17 @@ def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
         output.print_line("the cluster keeps its set-up", note=note, error=True)
 
 
+def _warn_of_embedded_replicas() -> None:
+    for record in running_allocators():
+        if record.kind == "embedded":
+            output.print_line(
+                f"warning: process {record.processes[0][0]} runs a private allocator in "
+                f"{record.directory}, which can grant the same resources",
+                note="stop it, and start it again with this cluster's configuration",
+                error=True,
+            )
+
+
 def _generate_with_settings(
     directory: Path, settings: Path, replicas: int | None, *, any_ports: bool
 ) -> None:
@@ -266,12 +285,13 @@ def _start(cluster: LocalCluster) -> list[str]:
 
 async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) -> str:
     """Wait for every replica and a leader, register this machine if asked, and return the leader."""
-    await cluster.wait_responsive()
-    leader = await cluster.wait_leader()
+    leader = await _wait_while_progressing(cluster)
     if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
         print_replica_warnings(await cluster.statuses(), has_leader=True)
     if register:
-        async with Client(cluster.endpoints, tls=cluster.tls, token="") as client:
+        async with Client(
+            cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
+        ) as client:
             node_id = await register_this_machine(client)
         output.print_line("", note=f"registered this machine as node {node_id}", error=True)
     if is_new and "reservations" in cluster.config.setup:
@@ -279,12 +299,45 @@ async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) ->
     return leader
 
 
+async def _wait_while_progressing(cluster: LocalCluster) -> str:
+    """Return the leader once every replica responds. A busy machine may take minutes for that."""
+    progress = dict.fromkeys(cluster.replica_ids, (0.0, 0))
+    while True:
+        try:
+            await cluster.wait_responsive(seconds=START_SECONDS)
+            return await cluster.wait_leader(seconds=START_SECONDS)
+        except Unavailable as error:
+            before, progress = progress, await _measure_progress(cluster)
+            logs = cluster.directory / "logs"
+            if progress == before:
+                stalled = Unavailable(f"the replicas make no progress: {error}")
+                vars(stalled)["remedy"] = f"see the logs in {logs}"  # The default advises `up`.
+                raise stalled from error
+            output.print_line("", note=f"still starting; the logs are in {logs}", error=True)
+
+
+async def _measure_progress(cluster: LocalCluster) -> dict[str, tuple[float, int]]:
+    """Return each replica's CPU time until it responds, and its applied index afterwards."""
+    progress = {}
+    for name, status in (await cluster.statuses()).items():
+        if isinstance(status, RaftallocError):
+            progress[name] = (
+                process_cpu_seconds(cluster.pid(name)) if cluster.alive(name) else 0.0,
+                0,
+            )
+        else:
+            progress[name] = 0.0, status.applied_index
+    return progress
+
+
 async def _book_reservations(cluster: LocalCluster) -> None:
     """Book the file's reservations that need this machine, and report those that do not fit."""
     from raftalloc.server.setup.plan import Plan  # Slow to import.
 
     plan = Plan(cluster.config)
-    async with Client(cluster.endpoints, tls=cluster.tls, token="") as client:
+    async with Client(
+        cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
+    ) as client:
         await plan.compare(client)
         rejections = await plan.apply(
             client, lambda change: output.print_line(change.title, error=True)
