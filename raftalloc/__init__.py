@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
+    from raftalloc.client.model.listings import Node, PendingRequest
     from raftalloc.client.model.placement import (
         Affinity,
         Alternative,
@@ -105,11 +106,13 @@ _EXPORT_MODULES = {
     "KindUtilization": "raftalloc.client.model.results",
     "MisplacedAllocation": "raftalloc.client.model.pools",
     "NoLeader": "raftalloc.errors",
+    "Node": "raftalloc.client.model.listings",
     "NotLeader": "raftalloc.errors",
     "Occurrence": "raftalloc.client.model.reservations",
     "Operator": "raftalloc.client.model.requests",
     "OutcomeUnknown": "raftalloc.errors",
     "Overloaded": "raftalloc.errors",
+    "PendingRequest": "raftalloc.client.model.listings",
     "Permit": "raftalloc.client.throttle.permit",
     "Policy": "raftalloc.client.model.requests",
     "Pool": "raftalloc.client.model.pools",
@@ -169,11 +172,13 @@ __all__ = [
     "KindUtilization",
     "MisplacedAllocation",
     "NoLeader",
+    "Node",
     "NotLeader",
     "Occurrence",
     "Operator",
     "OutcomeUnknown",
     "Overloaded",
+    "PendingRequest",
     "Permit",
     "Policy",
     "Pool",

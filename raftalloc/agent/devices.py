@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pynvml
 
-from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE, card_attributes
+from raftalloc.api.gpu_cards import (
+    CARD_MEMORY_ATTRIBUTE,
+    INDICES_ATTRIBUTE,
+    MEMORY_ATTRIBUTE,
+    card_attributes,
+)
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -43,6 +48,11 @@ class Gpu:
     memory_used_bytes: int = 0
 
     @property
+    def memory_gb(self) -> int:
+        """The size to the nearest GB, because an "80 GB" card reports slightly less."""
+        return round((self.memory_bytes or 0) / (1 << 30))
+
+    @property
     def is_in_use(self) -> bool:
         memory_percent = 100 * self.memory_used_bytes / (self.memory_bytes or math.inf)
         return max(self.busy_percent or 0, memory_percent) >= BUSY_PERCENT
@@ -55,16 +65,32 @@ def usable_gpus() -> list[Gpu]:
     return (gpus if visible is None else _select(gpus, visible))[:DEVICES_PER_NODE_MAX]
 
 
+def device_models(gpus: Sequence[Gpu]) -> tuple[str, ...]:
+    """Return the model to register for each GPU.
+
+    Placement tells cards apart only by model. A card that is larger than another of its model
+    therefore gets its size appended, as in "RTX 4060 Ti 16GB".
+    """
+    return tuple(
+        f"{gpu.model} {gpu.memory_gb}GB"
+        if any(each.model == gpu.model and 0 < each.memory_gb < gpu.memory_gb for each in gpus)
+        else gpu.model
+        for gpu in gpus
+    )
+
+
 def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
-    """Return node attributes. Each is the minimum over `gpus`, so `>=` holds for every device."""
+    """Return node attributes. A single number is the minimum over `gpus`, so `>=` holds for every device."""
     if not gpus:
         return {}
     attributes = card_attributes([gpu.index for gpu in gpus], [gpu.uuid for gpu in gpus])
     if len({gpu.model for gpu in gpus}) == 1:
         attributes["gpu.model"] = gpus[0].model
-    if memory := min(gpu.memory_bytes or 0 for gpu in gpus):
-        # Rounded to the nearest GB, because an "80 GB" card reports slightly less.
-        attributes["gpu.memory_gb"] = str(round(memory / (1 << 30)))
+    if all(gpu.memory_bytes for gpu in gpus):
+        sizes = [gpu.memory_gb for gpu in gpus]
+        attributes[MEMORY_ATTRIBUTE] = str(min(sizes))
+        if len(set(sizes)) > 1:
+            attributes[CARD_MEMORY_ATTRIBUTE] = ",".join(map(str, sizes))
     major, minor = min(gpu.compute_capability or (0, 0) for gpu in gpus)
     if major:
         attributes["gpu.compute_capability"] = f"{major}.{minor}"

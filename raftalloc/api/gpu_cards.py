@@ -2,11 +2,13 @@
 
 Discovery records the cards in node attributes. If only cards 2 and 3 are offered, `gpu.indices` is
 "2,3", and device 0 is card 2. The UUIDs fill `gpu.uuids.0`, `gpu.uuids.1` and so on, because one
-value is too short for all of them.
+value is too short for all of them. `gpu.memory_gb` is the size of the smallest card, or a list of
+each card's. Discovery puts that list in `gpu.card_memory_gb`, and only if the sizes differ.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +19,10 @@ if TYPE_CHECKING:
 
 INDICES_ATTRIBUTE: Final = "gpu.indices"
 UUIDS_PREFIX: Final = "gpu.uuids."
+MEMORY_ATTRIBUTE: Final = "gpu.memory_gb"
+CARD_MEMORY_ATTRIBUTE: Final = "gpu.card_memory_gb"
 _UUIDS_PER_ATTRIBUTE: Final = 6
+_SIZE: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +69,17 @@ def list_cards(node: fleet_pb2.Node) -> tuple[GpuCard, ...]:
         GpuCard(indices.get(number, str(number)), uuids.get(number, ""), device.model, device.busy)
         for number, device in enumerate(node.devices)
     )
+
+
+def card_sizes(node: fleet_pb2.Node) -> list[str]:
+    """Return the memory of each of a node's devices in GB, or nothing if it is unknown."""
+    text = node.attributes.get(MEMORY_ATTRIBUTE, "")
+    if text and f"attributes.{MEMORY_ATTRIBUTE}" not in node.overrides:
+        text = node.attributes.get(CARD_MEMORY_ATTRIBUTE, text)
+    sizes = [size.strip() for size in text.split(",")]
+    if len(sizes) == 1:
+        sizes *= len(node.devices)
+    return sizes if len(sizes) == len(node.devices) and all(map(_SIZE.fullmatch, sizes)) else []
 
 
 def _read_uuids(attributes: Mapping[str, str]) -> list[str]:

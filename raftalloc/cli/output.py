@@ -202,6 +202,8 @@ def show_error(
     stderr = console(error=True)
     field = f"{field_label(str(record['field']))}: " if record["field"] else ""
     message = printable(f"{field}{record['message']}")
+    if isinstance(error, Forbidden):  # The server puts its remedy in the message.
+        message = message.replace("; set agent_type ", f"; set {field_label('agent_type')} ")
     stderr.print(Text.assemble(("error", "bold red"), " ", message), soft_wrap=True)
     if record["remedy"]:
         remedy = printable(str(record["remedy"]))

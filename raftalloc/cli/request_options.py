@@ -10,8 +10,10 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments
+from raftalloc.client.gpu_memory import request_size
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
+from raftalloc.values.quantities import split_gpu_size
 from raftalloc.values.times import to_wait_ms
 
 if TYPE_CHECKING:
@@ -183,6 +185,9 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
     """Build an allocation request. Raise `InvalidRequest` if a value is invalid."""
     if options.gang and options.count == 1:
         raise InvalidRequest("gang", "requires more than one allocation", "add --count")
+    amounts, gpu_mib = split_gpu_size(arguments.split_amounts(resources, field="resources"))
+    if gpu_mib:
+        resources = [f"{kind}={amount}" for kind, amount in amounts.items()]
     request = allocator_pb2.AllocateRequest(
         agent_id=options.agent,
         agent_type=options.agent_type,
@@ -208,6 +213,8 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
     for role in request.terms.roles:
         role.constraints.extend(request.constraints)
         role.tolerations.extend(request.terms.tolerations)
+    if gpu_mib:
+        request_size(request, gpu_mib)
     return request
 
 

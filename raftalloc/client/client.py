@@ -28,13 +28,13 @@ from raftalloc.client.stubs.generated import (
     PoolsService,
     QueueService,
     QuotasService,
-    ReservationsService,
 )
 from raftalloc.client.stubs.notices import NoticesService
 from raftalloc.client.stubs.services import (
     AdminService,
     EventsService,
     FleetService,
+    ReservationsService,
     SimulationService,
     UsageService,
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from raftalloc.api.v1 import (
@@ -26,7 +25,7 @@ from raftalloc.manager.acquire_options import (
 )
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
-from raftalloc.manager.sync_handles import SyncAllocation
+from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
@@ -108,7 +107,8 @@ class AllocationMixin(ManagerBase):
     ) -> Requirement:
         """Return a decorator that holds resources during each call of a plain or async function.
 
-        Nothing is acquired, and no connection is opened, until the function is called.
+        Nothing is acquired, and no connection is opened, until the function is called. If it
+        returns a context manager, an iterator or a future, the resources are held until that ends.
 
         Example:
             @manager.requires(cpu=2, agent_id="crawler", wait=True)
@@ -130,13 +130,7 @@ class AllocationMixin(ManagerBase):
                     name, "applies to a single allocation", "use `acquire` inside the function"
                 )
         acquire = partial(self.acquire, resources, **arguments)
-
-        def acquire_blocking() -> SyncAllocation:
-            thread = self._connect().thread
-            allocation = thread.block_on(acquire(), discard)
-            return SyncAllocation(SimpleNamespace(run=thread.block_on), allocation)
-
-        return Requirement(acquire, acquire_blocking)
+        return Requirement(acquire, lambda: self._connect().thread)
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:
         """Allocate resources, waiting in the queue for up to `request.wait`.
@@ -221,7 +215,7 @@ class AllocationMixin(ManagerBase):
         return allocation
 
 
-class PendingAllocation(Coroutine[Any, Any, Allocation]):
+class PendingAllocation(AsyncOnly, Coroutine[Any, Any, Allocation]):
     """A coroutine that returns an allocation, and can also be used directly in `async with`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Allocation]) -> None:
@@ -235,6 +229,9 @@ class PendingAllocation(Coroutine[Any, Any, Allocation]):
 
     def close(self) -> None:
         self._coroutine.close()
+
+    def _abandon(self) -> None:
+        self.close()
 
     def __await__(self) -> Generator[Any, None, Allocation]:
         return self._coroutine.__await__()

@@ -19,6 +19,7 @@ from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.manager.connection import Connection
 from raftalloc.manager.copies import Settings, export_settings, restore_copy
+from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.values.times import (
     Duration,
     to_seconds,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftalloc.security.files import TlsFiles
 
 
-class ManagerBase:
+class ManagerBase(AsyncOnly):
     """Opens a `Connection` on first use."""
 
     def __init__(
@@ -52,8 +53,9 @@ class ManagerBase:
         a durable replica in this process. Existing embedded data wins over a saved connection.
 
         Args:
-            config_path: A TOML or YAML file. The manager connects to the replicas that it lists or,
-                without any, runs an embedded replica with its settings.
+            config_path: A TOML or YAML file. The manager connects to the replicas that it lists, or
+                to the running cluster that was started from it. Otherwise, or with `data_dir`, it
+                runs an embedded replica with the file's settings.
             endpoints: Replica addresses, as "host:port".
             data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
             tls: Client certificate files, or the directory containing them. Defaults to those of

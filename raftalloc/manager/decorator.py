@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.nesting import enter_block
 from raftalloc.errors import InvalidRequest
+from raftalloc.manager.lazy_results import Hold, extend_hold
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
+    from raftalloc.client.rpc.loop_thread import LoopThread
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+# All functions that one of these decorators returns share a code object.
+_CONTEXT_MANAGER: Final = cast("Any", contextmanager)(iter).__code__
+_ASYNC_CONTEXT_MANAGER: Final = cast("Any", asynccontextmanager)(aiter).__code__
 
 
 class Requirement:
@@ -20,11 +28,21 @@ class Requirement:
 
     def __init__(
         self,
-        acquire: Callable[[], AbstractAsyncContextManager[object]],
-        acquire_blocking: Callable[[], AbstractContextManager[object]],
+        acquire: Callable[[], Coroutine[Any, Any, Allocation]],
+        get_thread: Callable[[], LoopThread],
     ) -> None:
         self._acquire = acquire
-        self._acquire_blocking = acquire_blocking
+        self._get_thread = get_thread
+
+    async def _hold(self) -> Hold:
+        allocation = await self._acquire()
+        return Hold(await allocation.__aenter__(), self._get_thread())
+
+    def _hold_blocking(self) -> Hold:
+        thread = self._get_thread()
+        allocation = thread.block_on(self._acquire(), discard)
+        enter_block(allocation._trackers)
+        return Hold(allocation, thread)
 
     def __call__(self, function: Function) -> Function:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -34,13 +52,23 @@ class Requirement:
                 "use `acquire` in a `with` block around the loop that reads it",
             )
 
+        @contextmanager
+        def enter_blocking(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            with self._hold_blocking(), function(*args, **kwargs) as value:
+                yield value
+
+        @asynccontextmanager
+        async def enter_async(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            async with await self._hold(), function(*args, **kwargs) as value:
+                yield value
+
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            async with self._acquire():
-                return await function(*args, **kwargs)
+            async with await self._hold() as hold:
+                return extend_hold(await function(*args, **kwargs), hold)
 
         def call_blocking(*args: Any, **kwargs: Any) -> Any:
-            with self._acquire_blocking():
-                result = function(*args, **kwargs)
+            with self._hold_blocking() as hold:
+                result = extend_hold(function(*args, **kwargs), hold)
             if inspect.iscoroutine(result):
                 result.close()
                 raise InvalidRequest(
@@ -50,7 +78,14 @@ class Requirement:
                 )
             return result
 
-        wrapper = call_async if inspect.iscoroutinefunction(function) else call_blocking
+        code = getattr(function, "__code__", None)
+        wrapper: Callable[..., Any] = call_blocking
+        if code is _CONTEXT_MANAGER:
+            wrapper = enter_blocking
+        elif code is _ASYNC_CONTEXT_MANAGER:
+            wrapper = enter_async
+        elif inspect.iscoroutinefunction(function):
+            wrapper = call_async
         return cast("Function", functools.wraps(function)(wrapper))
 
 

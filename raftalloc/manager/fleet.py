@@ -12,10 +12,12 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.handles import rebalance
 from raftalloc.client.model.drains import build_drain_request
+from raftalloc.client.model.listings import Node
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     check_names,
 )
+from raftalloc.client.stubs.quotas import check_subtypes
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_limits
@@ -53,7 +55,8 @@ class FleetMixin(ManagerBase):
             node_id: ID of the node or provider.
             resources: Capacity by resource kind, such as `{"cpu": 16, "memory": 64}`.
             provider: Whether this is a provider of `api_quota`, `db_connections` or
-                `query_capacity` rather than a node. Either can offer custom kinds, such as `browser`.
+                `query_capacity` rather than a node. Either can offer custom kinds, such as `browser`,
+                and subtypes of `cache`.
             devices: The model name of each GPU.
             attributes: Node attributes for placement constraints to match.
             static: Whether the node stays ready without heartbeats.
@@ -69,8 +72,31 @@ class FleetMixin(ManagerBase):
             attributes=dict(attributes or {}),
             static=static,
         )
-        for note in (await self.client.fleet.register_node(request)).notes:
+        response = await self.client.fleet.register_node(request)
+        for note in (*response.notes, *await check_subtypes(self.client.quotas, request.capacity)):
             _log.warning("%s", note)
+
+    async def list_nodes(self) -> list[Node]:
+        """List the nodes and providers that the caller may see."""
+        return [Node.of(node) async for node in self.client.fleet.list_all_nodes()]
+
+    async def cordon(self, node_id: str) -> None:
+        """Stop placing work on a node or provider. Its allocations continue.
+
+        Raises:
+            Rejected: `UNKNOWN_NODE`.
+        """
+        request = fleet_pb2.CordonRequest(node_id=check_name(node_id, field="node_id"))
+        await self.client.fleet.cordon(request)
+
+    async def uncordon(self, node_id: str) -> None:
+        """Place work on a node or provider again, and cancel its drain.
+
+        Raises:
+            Rejected: `UNKNOWN_NODE`.
+        """
+        request = fleet_pb2.UncordonRequest(node_id=check_name(node_id, field="node_id"))
+        await self.client.fleet.uncordon(request)
 
     async def start_resource_tracking(
         self, *, node_id: str = "", attributes: Mapping[str, str] | None = None

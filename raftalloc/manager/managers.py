@@ -80,8 +80,8 @@ class ResourceManager(
     All methods use the same units:
 
     - Amounts are cores for `cpu`, GB for `memory` and `disk`, devices for `gpu` and Mbps for
-      `network`. They are rounded up to a multiple of the canonical unit: 1/1024 for
-      memory and disk, otherwise 1/1000. Protobuf messages count in canonical units.
+      `network`. The canonical unit, in which protobuf messages count, is 1/1024 for memory and
+      disk, otherwise 1/1000. Limits and sizes such as "1.5Mi" round up to it, and other demands down.
     - One GB is 1024 MiB.
     - A duration is a number of seconds, a `timedelta`, or a string such as "30m" or "24h".
     - A timestamp is a `datetime` or an ISO 8601 string, with a time zone in either case.
@@ -170,8 +170,9 @@ class SyncResourceManager:
 
         Args:
             manager: An uninitialized manager. If set, the other arguments are ignored.
-            config_path: A TOML or YAML file. The manager connects to the replicas that it lists or,
-                without any, runs an embedded replica with its settings.
+            config_path: A TOML or YAML file. The manager connects to the replicas that it lists, or
+                to the running cluster that was started from it. Otherwise, or with `data_dir`, it
+                runs an embedded replica with the file's settings.
             endpoints: Replica addresses, as "host:port".
             data_dir: Data directory of the embedded replica.
             tls: Client certificate files, or the directory containing them.
@@ -199,6 +200,7 @@ class SyncResourceManager:
     stop_resource_tracking = _blocking(ResourceManager.stop_resource_tracking)
     set_quota = _blocking(ResourceManager.set_quota)
     update_quota = _blocking(ResourceManager.update_quota)
+    delete_quota = _blocking(ResourceManager.delete_quota)
     set_quota_rule = _blocking(ResourceManager.set_quota_rule)
     remove_quota_rule = _blocking(ResourceManager.remove_quota_rule)
     delegate_budget = _blocking(ResourceManager.delegate_budget)
@@ -225,6 +227,7 @@ class SyncResourceManager:
     raise_rules = _blocking(ResourceManager.raise_rules)
     set_queue = _blocking(ResourceManager.set_queue)
     get_queue = _blocking(ResourceManager.get_queue)
+    list_queue = _blocking(ResourceManager.list_queue)
     prioritize = _blocking(ResourceManager.prioritize)
     get_utilization_metrics = _blocking(ResourceManager.get_utilization_metrics)
     usage_report = _blocking(ResourceManager.usage_report)
@@ -246,6 +249,9 @@ class SyncResourceManager:
     get_timeline = _blocking(ResourceManager.get_timeline)
     get_allocation_history = _blocking(ResourceManager.get_allocation_history)
     register_node = _blocking(ResourceManager.register_node)
+    list_nodes = _blocking(ResourceManager.list_nodes)
+    cordon = _blocking(ResourceManager.cordon)
+    uncordon = _blocking(ResourceManager.uncordon)
     create_pool = _blocking(ResourceManager.create_pool)
     update_pool = _blocking(ResourceManager.update_pool)
     get_pool = _blocking(ResourceManager.get_pool)

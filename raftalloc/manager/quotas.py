@@ -144,6 +144,18 @@ class QuotaMixin(ManagerBase):
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
         return QuotaUsage(response.quota)
 
+    async def delete_quota(self, agent_type: str) -> None:
+        """Delete a quota that is not in use.
+
+        Raises:
+            Rejected: The quota does not exist, or is in use.
+        """
+        request = quotas_pb2.DeleteQuotaRequest(
+            agent_type=check_name(agent_type, field="agent_type")
+        )
+        await self.client.quotas.delete_quota(request)
+        self._connect().refresh_limiters("")
+
     async def _warn_about_kinds(self, quota: quotas_pb2.QuotaNode) -> None:
         for warning in await quotas.check_kinds(self.client.usage, [quota]):
             _log.warning("%s", warning)

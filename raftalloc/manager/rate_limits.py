@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import throttle_pb2
@@ -12,6 +13,7 @@ from raftalloc.client.model.rate_limits import (
     Rates,
     build_set_rate_limit_request,
     check_limit_key,
+    pattern_warnings,
 )
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.registry import Identity
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.client.throttle.limiter import RateLimiter
+
+_log = logging.getLogger(__name__)
 
 
 class RateLimitMixin(ManagerBase):
@@ -38,7 +42,8 @@ class RateLimitMixin(ManagerBase):
         """Get the limiter for calls to a provider.
 
         This does no I/O, and equal arguments share one limiter, so it can be called per request.
-        If the manager has not been used yet, a forked worker can use the limiter too.
+        If the manager has not been used yet, a forked worker can use the limiter too. The limiter
+        of a cluster can be pickled, as its manager can.
 
         Args:
             name: The provider, as passed to `set_rate_limit`.
@@ -52,10 +57,13 @@ class RateLimitMixin(ManagerBase):
         """
         identity = Identity(name, agent_id, agent_type, priority, workflow_id)
         if self._connection is None and not self._is_closed:
-            return self._unbound_limiters.create(identity)
-        # Holds are renewed like leases, and share their connection.
-        registry = self._connect().background.limiters
-        return self._unbound_limiters.find(identity) or registry.limiter(identity)
+            limiter = self._unbound_limiters.create(identity)
+        else:
+            # Holds are renewed like leases, and share their connection.
+            registry = self._connect().background.limiters
+            limiter = self._unbound_limiters.find(identity) or registry.limiter(identity)
+        limiter._recipe = _restore_limiter, (self, identity)
+        return limiter
 
     async def set_rate_limit(
         self,
@@ -89,7 +97,7 @@ class RateLimitMixin(ManagerBase):
                 rate, it must cover the calls in flight, plus the refill during 20 ms or four round trips
                 to the cluster, whichever is longer.
             quota: Restricts the limit to the agents in this quota's subtree, together.
-            agent_id: Restricts the limit to this agent.
+            agent_id: Restricts the limit to this agent. It is not a pattern.
             fallback_percent: The percentage of each rate, at most 90, to set aside for limiters
                 that cannot reach the cluster.
             fallback_clients: The number of equal shares of the fallback rate. Defaults to 8.
@@ -126,6 +134,8 @@ class RateLimitMixin(ManagerBase):
         )
         response = await self.client.throttle.set_limit(request)
         self._connect().refresh_limiters(name)
+        for warning in pattern_warnings(request.limit):
+            _log.warning("%s", warning)
         return RateLimit.of(response.status)
 
     async def get_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> RateLimit:
@@ -166,3 +176,7 @@ class RateLimitMixin(ManagerBase):
         )
         await self.client.throttle.resume_provider(request)
         self._connect().refresh_limiters(name)
+
+
+def _restore_limiter(manager: RateLimitMixin, identity: Identity) -> RateLimiter:
+    return manager.rate_limiter(**identity._asdict())

@@ -11,6 +11,7 @@ from raftalloc.api.v1 import (
     reservations_pb2,
 )
 from raftalloc.client.handles.reservation import Reservation, find_id
+from raftalloc.client.model.listings import PendingRequest
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.client.model.requests import (
@@ -20,6 +21,7 @@ from raftalloc.client.model.requests import (
 )
 from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.client.model.results import Refusal
+from raftalloc.client.stubs.base import PAGE_SIZE
 from raftalloc.errors import Rejected
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.numbers import check_integer
@@ -74,11 +76,22 @@ class SchedulingMixin(ManagerBase):
         """Return the cluster-wide queue settings, with durations in seconds."""
         return QueueSettings.of((await self.client.queue.get_queue()).settings)
 
+    async def list_queue(self) -> list[PendingRequest]:
+        """List the pending requests that the caller may see, in scheduling order."""
+        request = queue_pb2.ListQueueRequest(page_size=PAGE_SIZE, without_estimates=True)
+        pending: dict[int, PendingRequest] = {}  # A request can move to the next page meanwhile.
+        while True:
+            page = await self.client.queue.list_queue(request)
+            pending |= {row.request.request_id: PendingRequest.of(row.request) for row in page.rows}
+            if not page.next_page_after:
+                return list(pending.values())
+            request.page_after = page.next_page_after
+
     async def prioritize(self, request_id: int, priority: Priority | str) -> None:
         """Change the priority of a pending request, which keeps its ID and its age.
 
         Args:
-            request_id: The ID of the request, as `raftalloc queue list` shows it.
+            request_id: The ID of the request, from `list_queue`.
             priority: The new priority class. Members that have started keep theirs.
 
         Raises:

@@ -76,6 +76,9 @@ class SyncAllocation:
             self.release()
             raise not_a_decorator()
 
+    def __dir__(self) -> set[str]:
+        return {*super().__dir__(), *_public_names(self.asynchronous)}
+
     def __bool__(self) -> bool:
         return self.success
 
@@ -177,6 +180,9 @@ class SyncReservation:
         def __getattr__(self, name: str) -> Any:
             return getattr(self.asynchronous, name)
 
+    def __dir__(self) -> set[str]:
+        return {*super().__dir__(), *_public_names(self.asynchronous)}
+
     def __bool__(self) -> bool:
         return self.success
 
@@ -190,3 +196,7 @@ class SyncReservation:
     def cancel(self) -> None:
         """Cancel the reservation. See `Reservation.cancel`."""
         self._manager.run(self.asynchronous.cancel())
+
+
+def _public_names(handle: object) -> list[str]:
+    return [name for name in dir(handle) if not name.startswith("_")]

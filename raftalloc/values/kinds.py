@@ -38,6 +38,7 @@ def parse_kind(name: object, field: str) -> str:
     meant = next((kind for kind, names in OTHER_NAMES.items() if fold(shown) in names), shown)
     base = meant.partition(".")[0]
     hint = "" if "." in meant and find_kind(base) else suggest(base, BASE_KINDS)
+    hint = _gpu_memory_hint(shown) or hint
     raise InvalidRequest(
         f"{field}.{shown}" if isinstance(name, str) else field,
         f"{shown} is not a valid resource kind",
@@ -46,13 +47,20 @@ def parse_kind(name: object, field: str) -> str:
     )
 
 
+def _gpu_memory_hint(name: str) -> str:
+    name = name.lower()
+    is_meant = "vram" in name or (name.startswith("gpu") and "mem" in name)
+    return "for GPU memory, request a size such as gpu=10Gi; otherwise " if is_meant else ""
+
+
 def check_registered(kind: str, registered: Collection[str], field: str, hint: str = "") -> None:
     """Raise InvalidRequest for a custom kind that is not registered. `hint` ends the remedy."""
     if kind not in registered and is_custom_kind(kind):
         raise InvalidRequest(
             field,
             f"{kind} is not a valid resource kind, as no node or provider has offered it",
-            f"{suggest(kind, (*BASE_KINDS, *registered))}use one of {', '.join(BASE_KINDS)}, or add it "
+            f"{_gpu_memory_hint(kind) or suggest(kind, (*BASE_KINDS, *registered))}"
+            f"use one of {', '.join(BASE_KINDS)}, or add it "
             f"with `raftalloc node register NAME {kind}=AMOUNT` (and --provider if it is cluster-wide){hint}",
         )
 

@@ -1,20 +1,23 @@
 """Convert between typed amounts (4, "8Gi", "500m") and canonical integer units.
 
-A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 otherwise. Demands and
-limits are both rounded up to the next one, so a demand always fits a limit that is spelled alike.
+A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 otherwise. Limits round
+up to the next one. Demands round down, so that n shares of 1/n fit, unless they are sizes in bytes.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from fractions import Fraction
+from typing import Final
 
 from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
+    GPU,
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     base_kind,
@@ -23,7 +26,7 @@ from raftalloc.core.model.quantities import (
     unit_scale,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.kinds import by_kind, parse_kind
+from raftalloc.values.kinds import by_kind, find_kind, parse_kind
 from raftalloc.values.numbers import Number, parse_number, remove_noise, split_unit
 from raftalloc.values.rates import PER, parse_rate
 from raftalloc.values.text import quote, show
@@ -31,6 +34,8 @@ from raftalloc.values.units import unit_examples, unit_size
 
 Amount = Number
 """A number of whole units (cores, GB, Mbps), or text with a unit: "8Gi", "500m" or "1000/hour"."""
+
+_FRACTION: Final = re.compile(r" *([0-9]{1,18}) */ *([1-9][0-9]{0,17}) *")
 
 
 def parse_amount(
@@ -64,7 +69,8 @@ def parse_resources(
 ) -> dict[str, int]:
     """Convert the amounts of 1 to `kinds_max` resource kinds to canonical units.
 
-    Zero amounts are left out unless `allow_zero` is set. Errors name a path such as `resources.cpu`.
+    Set `allow_zero` for limits and capacities. Otherwise the amounts are a demand, which omits zeros.
+    Errors name a path such as `resources.cpu`.
     """
     if not isinstance(resources, Mapping):
         raise InvalidRequest(
@@ -75,7 +81,10 @@ def parse_resources(
     amounts = by_kind(resources, field)
     parsed = {}
     for kind, amount in amounts.items():
-        units = parse_amount(kind, amount, field=f"{field}.{kind}", allow_zero=True)
+        path = f"{field}.{kind}"
+        units = parse_amount(kind, amount, field=path, allow_zero=True)
+        if units > 1 and not (allow_zero or type(amount) is int or _is_size(kind, amount)):
+            units = parse_amount(kind, amount, field=path, round_down=True)
         if units or allow_zero:
             parsed[kind] = units
     if not parsed:
@@ -84,6 +93,24 @@ def parse_resources(
     if len(parsed) > kinds_max:
         raise InvalidRequest(field, f"has {len(parsed)} resource kinds", f"use at most {kinds_max}")
     return parsed
+
+
+def split_gpu_size(resources: Mapping[str, Amount]) -> tuple[Mapping[str, Amount], int]:
+    """Replace an amount such as `gpu="10Gi"` with one card, and return its size in MiB, or 0."""
+    for name, amount in resources.items() if isinstance(resources, Mapping) else ():
+        if isinstance(amount, str) and find_kind(name) == GPU and _is_size(GPU, amount):
+            size = parse_amount("memory", amount, field=f"resources.{GPU}", allow_zero=True)
+            return {**resources, name: 1 if size else 0}, size
+    return resources, 0
+
+
+def _is_size(kind: str, amount: Amount) -> bool:
+    """Return whether an amount has a unit of bytes."""
+    unit = split_unit(amount)[1] if isinstance(amount, str) else ""
+    if kind == GPU and unit.lower() == "m":  # Thousandths of a card.
+        return False
+    has_bytes = base_kind(kind) in (GPU, "memory", "disk", "cache")
+    return has_bytes and bool(unit) and unit_size("memory", unit) is not None
 
 
 def parse_limits(resources: Mapping[str, Amount], *, field: str = "resources") -> dict[str, int]:
@@ -134,5 +161,9 @@ def _whole_units(kind: str, amount: Amount, field: str) -> Fraction:
     number, unit = split_unit(amount) if isinstance(amount, str) else (amount, "")
     size = unit_size(kind, unit)
     if size is None:
+        if _is_size(kind, amount):
+            remedy += "; only the main demand of an allocation request can be a size"
         raise InvalidRequest(field, f"{quote(unit)} is not a unit of {kind}", remedy)
+    if isinstance(number, str) and (fraction := _FRACTION.fullmatch(number)):
+        return Fraction(int(fraction[1]), int(fraction[2])) * size
     return parse_number(number, field=field, remedy=remedy) * size

@@ -98,8 +98,9 @@ async def wait_applied(cluster, replica_ids, index):
 
 
 def test_an_unbound_certificate_keeps_its_rights_until_the_default_role_is_none(cluster):
-    assert "without a binding has the role legacy" in cli(cluster, "status").output
     cli(cluster, "quota set green cpu=1", user="old")
+    assert "without a binding has the role legacy" in cli(cluster, "status").output
+    assert "without a binding" not in cli(cluster, "status", user="old").output
     cli(cluster, "submit cpu=1 --priority critical", user="old")
     cli(cluster, "auth bind old --role admin", user="old", code=5)
     cli(cluster, "auth default-role none")
@@ -118,7 +119,8 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
     cli(cluster, "auth unbind carol")
     cli(cluster, "auth bind alice --role agent --scope red")
     cli(cluster, "submit cpu=1 --agent red_1", user="alice")
-    assert "set agent_type to red" in cli(cluster, "submit cpu=1", user="alice", code=5).output
+    assert "set --type to red" in cli(cluster, "submit cpu=1 -a x", user="alice", code=5).output
+    assert '"red"' in cli(cluster, "submit cpu=1 --duration 1s --json", user="alice").stdout
     cli(cluster, "submit cpu=1 --agent red_1 --priority critical", user="alice", code=5)
     cli(cluster, "auth can-i allocate --scope red", user="alice")
     cli(cluster, "auth can-i allocate --scope blue", user="alice", code=1)

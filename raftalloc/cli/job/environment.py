@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.nesting import JOBS_VARIABLE
+from raftalloc.client.handles.variables import ATTRIBUTE, amount_variables, variable_name
 
 if TYPE_CHECKING:
     from raftalloc.client.handles.allocation import Allocation
@@ -16,7 +16,6 @@ AGENT_TYPE: Final = "RAFTALLOC_AGENT_TYPE"
 WORKFLOW_ID: Final = "RAFTALLOC_WORKFLOW_ID"
 _NODE_ID: Final = "RAFTALLOC_NODE_ID"
 _DEVICES: Final = "CUDA_VISIBLE_DEVICES"
-_GRANTED: Final = "RAFTALLOC_GRANTED_"
 _DEFAULT_THREADS: Final = "RAFTALLOC_GRANTED_THREADS"
 _OPENMP_THREADS: Final = "OMP_NUM_THREADS"
 _THREAD_COUNTS: Final = (
@@ -31,24 +30,25 @@ def inherited(name: str) -> str:
     return os.environ.get(name, "") if os.environ.get(JOBS_VARIABLE) else ""
 
 
-def build_environment(allocation: Allocation, devices: str) -> dict[str, str]:
+def build_environment(
+    allocation: Allocation, devices: str, suppliers: dict[str, str]
+) -> dict[str, str]:
     """Return the command's environment. It keeps the kinds that only an enclosing job holds."""
     amounts = allocation.allocated_resources
     own = f"{allocation.id}:{allocation.fencing_token}"
-    environment = os.environ | {
+    replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in amounts)
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(replaced)
+    }
+    environment |= amount_variables(allocation) | suppliers
+    environment |= {
         _DEVICES: devices or inherited(_DEVICES),
-        "RAFTALLOC_ALLOCATION_ID": str(allocation.id),
-        "RAFTALLOC_FENCING_TOKEN": str(allocation.fencing_token),
         AGENT_ID: allocation.agent_id,
         AGENT_TYPE: allocation.agent_type,
         WORKFLOW_ID: allocation.workflow_id,
         _NODE_ID: allocation.node_id or inherited(_NODE_ID),
         JOBS_VARIABLE: f"{inherited(JOBS_VARIABLE)},{own}".lstrip(","),
     }
-    for kind, amount in amounts.items():
-        environment[_GRANTED + re.sub(r"[^A-Z0-9]", "_", kind.upper())] = str(amount)
-    if "memory" in amounts:
-        environment[f"{_GRANTED}MEMORY_MIB"] = str(round(amounts["memory"] * 1024))
     if "cpu" in amounts:
         environment |= _thread_counts(str(max(1, int(amounts["cpu"]))))
     return environment

@@ -21,6 +21,7 @@ from raftalloc.client.handles.keepalive import (
     build_renew_request,
     renewal_interval,
 )
+from raftalloc.client.handles.long_waits import WaitReporter
 from raftalloc.client.handles.monitor import FALLBACK_POLLS, POLL_INTERVAL_S
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
@@ -77,6 +78,7 @@ class Acquirer:
         self.cleanups = CleanupTasks()
         self._old_server_until = 0.0
         self._long_polls = 0
+        self._reporter = WaitReporter(client)
 
     async def acquire(
         self,
@@ -129,6 +131,7 @@ class Acquirer:
         renewals = asyncio.create_task(
             self._renew_while_waiting(request, queued, at_once=response.replayed)
         )
+        report = asyncio.create_task(self._reporter.report_later(request, queued))
         try:
             async with asyncio.timeout(request.wait_ms / 1000):
                 allocations = await self._wait_for_grant(request, queued, response)
@@ -136,6 +139,7 @@ class Acquirer:
             cancel_index = await self._withdraw(queued.request_id, request.agent_id)
         finally:
             renewals.cancel()
+            report.cancel()
         if allocations is None:
             allocations = await self._live_members(queued.request_id, request.agent_id)
         waited = loop_time() - started_at

@@ -1,8 +1,10 @@
-"""Name the agents that hold the capacity which a rejected request needed."""
+"""Name the agents that hold the capacity which a rejected or pending request needs."""
 
 from __future__ import annotations
 
-from collections import Counter
+import os
+from collections import Counter, deque
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -11,11 +13,22 @@ from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftalloc.client.client import Client
     from raftalloc.client.model.results import Refusal
 
 NAMES_MAX: Final = 3
 LOOKUP_TIMEOUT_S: Final = 1.0
+_PAGES_MAX: Final = 5
+_OWN_GRANTS: Final[deque[tuple[int, int]]] = deque(maxlen=4096)
+"""The latest grants to this process, whose handles may be gone. The time tells clusters apart."""
+os.register_at_fork(after_in_child=_OWN_GRANTS.clear)
+
+
+def record_own(allocations: Iterable[types_pb2.Allocation]) -> None:
+    for each in allocations:
+        _OWN_GRANTS.append((each.id, each.granted_ms))
 
 
 async def name_holders(client: Client, refusal: Refusal) -> Refusal:
@@ -26,17 +39,51 @@ async def name_holders(client: Client, refusal: Refusal) -> Refusal:
         page = await client.allocator.list(request, timeout=LOOKUP_TIMEOUT_S)
     except RaftallocError:
         return refusal
-    amounts: Counter[str] = Counter()
-    unbounded: set[str] = set()
-    for allocation in page.allocations:
+    holders = describe_holders(page.allocations, kind)
+    return replace(refusal, message=f"{refusal.message}; {holders}") if holders else refusal
+
+
+async def find_holders(
+    client: Client, kind: str, *, agent_id: str, agent_type: str = ""
+) -> list[types_pb2.Allocation]:
+    """Return the agent's own allocations and the oldest others, up to a page that has `kind`."""
+    live = types_pb2.Allocation.STATE_LIVE
+    request = allocator_pb2.ListRequest(state=live, agent_type=agent_type)
+    found: dict[int, types_pb2.Allocation] = {}
+    with suppress(RaftallocError):
+        for _ in range(_PAGES_MAX):
+            page = await client.allocator.list(request)
+            found |= {each.id: each for each in page.allocations if kind in each.resources}
+            request.page_after = page.next_page_after
+            if found or not page.next_page_after:
+                break
+        if request.page_after:
+            page = await client.allocator.list(
+                allocator_pb2.ListRequest(state=live, agent_id=agent_id)
+            )
+            found |= {each.id: each for each in page.allocations}
+    return list(found.values())
+
+
+def describe_holders(
+    allocations: Iterable[types_pb2.Allocation], kind: str, *, own: str = " in this process"
+) -> str:
+    """Name this process if it holds `kind`, and the largest other holders. Return "" for none."""
+    own_grants = set(_OWN_GRANTS.copy())
+    amounts: Counter[tuple[str, bool]] = Counter()
+    unbounded = set()
+    for allocation in allocations:
         if kind in allocation.resources:
-            amounts[allocation.agent_id] += allocation.resources[kind]
+            holder = allocation.agent_id, (allocation.id, allocation.granted_ms) in own_grants
+            amounts[holder] += allocation.resources[kind]
             if not (allocation.lease_ttl_ms or allocation.ends_ms):
-                unbounded.add(allocation.agent_id)
-    if not amounts:
-        return refusal
-    names = ", ".join(
-        f"{agent} ({format_quantity(kind, amount)}{', no lease' if agent in unbounded else ''})"
-        for agent, amount in amounts.most_common(NAMES_MAX)
-    )
-    return replace(refusal, message=f"{refusal.message}; holders of {kind} include {names}")
+                unbounded.add(holder)
+    names = []
+    for holder, amount in sorted(amounts.most_common(), key=lambda each: not each[0][1])[
+        :NAMES_MAX
+    ]:
+        agent, is_own = holder
+        lease = ", no lease" if holder in unbounded else ""
+        process = own if is_own else ""
+        names.append(f"{agent} ({format_quantity(kind, amount)}{lease}){process}")
+    return f"holders of {kind} include {', '.join(names)}" if names else ""

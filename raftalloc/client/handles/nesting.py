@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.client.gpu_memory import may_match, requested_size
 from raftalloc.client.model.results import Refusal
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import RaftallocError
@@ -69,7 +70,8 @@ async def name_deadlock(
 ) -> Refusal | None:
     """Reword a shortage that would remain if everyone but the caller released, or return None."""
     is_shortage = refusal.code in ("NO_CAPACITY", "QUOTA_EXCEEDED")
-    if not is_shortage or request.terms.alternatives or not (tokens := enclosing_tokens()):
+    has_alternatives = request.terms.alternatives or requested_size(request)
+    if not is_shortage or has_alternatives or not (tokens := enclosing_tokens()):
         return None
     with suppress(RaftallocError, TimeoutError):  # The plain rejection is still right.
         async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
@@ -116,23 +118,13 @@ async def _exceeds_capacity(
     listing = client.fleet.list_all_nodes(fleet_pb2.ListNodesRequest(page_size=_NODES_PER_PAGE))
     async with aclosing(listing) as nodes:
         async for node in nodes:
-            if node.provider or _may_match(node, request):
+            if node.provider or may_match(node, request.constraints, request.terms.pool):
                 capacity = node.capacity.get(kind, 0)
                 alone += capacity // amount
                 beside += max(0, capacity - held[node.node_id]) // amount
                 if beside >= needed:
                     return False
     return alone >= needed
-
-
-def _may_match(node: fleet_pb2.Node, request: allocator_pb2.AllocateRequest) -> bool:
-    """Check the pool and required values. Ignoring other rules can only miss a deadlock."""
-    attributes = {"node_id": node.node_id, **node.attributes}
-    return request.terms.pool in ("", attributes.get("pool")) and all(
-        attributes.get(each.key) in each.values
-        for each in request.constraints
-        if each.operator == types_pb2.Constraint.OPERATOR_IN
-    )
 
 
 def members_needed(request: allocator_pb2.AllocateRequest) -> int:

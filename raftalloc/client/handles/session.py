@@ -14,7 +14,7 @@ from raftalloc.client.handles.acquire import LEASE_EXPIRED, Acquirer, Decision
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cards import CardReader
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
-from raftalloc.client.handles.holders import name_holders
+from raftalloc.client.handles.holders import name_holders, record_own
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.monitor import AllocationMonitor
 from raftalloc.client.model.results import Refusal
@@ -84,6 +84,7 @@ class Session:
         return allocation
 
     def _to_handle(self, decision: Decision) -> Allocation:
+        record_own(decision.allocations)
         allocation = Allocation(
             self, decision.allocations, refusal=decision.refusal, waited=decision.waited
         )

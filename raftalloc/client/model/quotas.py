@@ -150,17 +150,17 @@ def _remove_entry(quota: quotas_pb2.QuotaNode, key: str, name: str) -> None:
 
 
 def subtype_warnings(quota: quotas_pb2.QuotaNode, offered: Collection[str]) -> Iterator[str]:
-    """Describe the limits that have no effect because the fleet offers only subtypes of their kind."""
+    """Describe the limits that a request can avoid by naming an offered subtype of their kind."""
     allowance = quota.allowance
     limited = {*quota.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
-    for kind in sorted(limited.difference(offered)):
+    for kind in sorted(limited):
         uncovered = [
             each for each in offered if each.startswith(f"{kind}.") and each not in limited
         ]
         if uncovered:
             yield (
-                f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}, "
-                f"and nothing offers plain {kind}; set a limit on each subtype"
+                f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}; "
+                "set a limit on each subtype"
             )
 
 

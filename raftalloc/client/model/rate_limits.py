@@ -173,6 +173,16 @@ class RateLimit:
         )
 
 
+def pattern_warnings(limit: throttle_pb2.RateLimit) -> list[str]:
+    """Warn if a limit's agent looks like a pattern, which would match no real agent."""
+    if not any(sign in limit.agent_id for sign in "*?"):
+        return []
+    return [
+        f"rate limit {limit.name} applies only to the agent named exactly {limit.agent_id!r}, because "
+        "an agent ID is not a pattern; set a limit for each agent, or a shared one for their quota"
+    ]
+
+
 def build_set_rate_limit_request(
     name: str,
     *,

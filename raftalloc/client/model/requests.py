@@ -13,12 +13,13 @@ from typing import Final, TypeVar
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+from raftalloc.client.gpu_memory import request_size
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, format_quantity
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_enum, parse_keyword
-from raftalloc.values.quantities import Amount, parse_resources
+from raftalloc.values.quantities import Amount, parse_resources, split_gpu_size
 from raftalloc.values.selectors import OPERATORS, parse_selector
 from raftalloc.values.text import quote, show
 from raftalloc.values.times import Duration, to_duration_ms, to_wait_ms
@@ -132,6 +133,7 @@ class ResourceRequest:
         agent_id: The agent that will hold the resources.
         resources: Whole units (cores, GB, requests per minute) of 1 to 8 resource kinds, such as
             `{"cpu": 4, "memory": "8Gi", "api_quota.openai": 1000}`. Zero amounts are ignored.
+            `gpu` can also be a share, such as "1/3", or memory on one card, such as "10Gi".
         workflow_id: Workflow to attribute the usage to.
         priority: Scheduling priority.
         duration: Maximum lifetime of the allocation; 0 means until released.
@@ -186,12 +188,13 @@ class ResourceRequest:
         if 0 < ttl_ms < LEASE_TTL_MS_MIN:
             raise InvalidRequest("lease_ttl", f"{ttl_ms} ms is too short", "use at least 0.1 s")
         key = check_name(self.idempotency_key, field="idempotency_key", optional=True)
-        return AllocateRequest(
+        resources, gpu_mib = split_gpu_size(self.resources)
+        message = AllocateRequest(
             agent_id=check_name(self.agent_id, field="agent_id"),
             agent_type=check_name(self.agent_type, field="agent_type", optional=True),
             workflow_id=check_name(self.workflow_id, field="workflow_id", optional=True),
             priority=parse_priority(self.priority),
-            resources=parse_demand(self.resources),
+            resources=parse_demand(resources),
             gpu_models=check_names(self.gpu_models, "gpu_models"),
             constraints=parse_constraints(self.constraints),
             count=check_int(self.count, "count", 1, COUNT_MAX),
@@ -209,6 +212,9 @@ class ResourceRequest:
             terms=self.terms.to_message() if self.terms else None,
             idempotency=types_pb2.Idempotency(key=key) if key else None,
         )
+        if gpu_mib:
+            request_size(message, gpu_mib)
+        return message
 
 
 def parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:

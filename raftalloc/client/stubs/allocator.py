@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import copy
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -9,9 +11,12 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
+from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
+from raftalloc.client.stubs.gpu_nodes import GpuNodes
+from raftalloc.client.stubs.services import FleetService
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterable, Callable, Sequence
@@ -38,6 +43,7 @@ class AllocatorService(generated.AllocatorService):
         self._writer = shared or caller
         self._background_writer = background or caller
         self._terms = TermsCheck(caller)
+        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
         self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
         self.on_release: Callable[[int], None] = lambda _: None
@@ -60,9 +66,14 @@ class AllocatorService(generated.AllocatorService):
         """
         if request.HasField("terms"):
             await self._terms.check([request], timeout)
+        sent = request
+        if request.constraints or request.gang:
+            sent = await self._gpu_nodes.resolve(request)
         response = await self._writer.write(
-            self._method("Allocate"), request, allocator_pb2.AllocateResponse, timeout=timeout
+            self._method("Allocate"), sent, allocator_pb2.AllocateResponse, timeout=timeout
         )
+        if sent is not request and response.HasField("rejected"):
+            self._gpu_nodes.reword(request, response.rejected)
         if response.follow_id:
             self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
@@ -72,6 +83,11 @@ class AllocatorService(generated.AllocatorService):
     ) -> allocator_pb2.AllocateBatchResponse:
         """Submit several requests in one log entry and return an outcome for each."""
         await self._terms.check(request.requests, timeout)
+        if any(map(names_memory, request.requests)):
+            resolved = await asyncio.gather(*map(self._gpu_nodes.resolve, request.requests))
+            request = copy.copy(request)
+            del request.requests[:]
+            request.requests.extend(resolved)
         return await self._caller.write(
             self._method("AllocateBatch"),
             request,
@@ -249,7 +265,14 @@ class AllocatorService(generated.AllocatorService):
     ) -> allocator_pb2.ExplainResponse:
         """Explain why a request is pending, or evaluate one without submitting it."""
         await self._terms.check([request.request], timeout)
-        return await self._read("Explain", request, allocator_pb2.ExplainResponse, timeout=timeout)
+        sent = request
+        if names_memory(request.request):
+            sent = copy.copy(request)
+            sent.request.CopyFrom(await self._gpu_nodes.resolve(request.request))
+        response = await self._read("Explain", sent, allocator_pb2.ExplainResponse, timeout=timeout)
+        if sent is not request and response.HasField("never"):
+            self._gpu_nodes.reword(request.request, response.never)
+        return response
 
     def allocate_stream(
         self,

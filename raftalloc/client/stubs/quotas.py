@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftalloc.client.stubs.generated import QuotasService, UsageService
 
 _MERGE_ATTEMPTS: Final = 32
+_WARNINGS_MAX: Final = 5
 
 
 async def merge_quota(
@@ -143,7 +144,7 @@ async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
 async def check_kinds(
     usage: UsageService, definitions: Iterable[quotas_pb2.QuotaNode]
 ) -> list[str]:
-    """Return a warning for each limit on an absent GPU model, or on a kind that has only subtypes."""
+    """Return a warning for each limit on an absent GPU model, or on a kind without its subtypes."""
     try:
         fleet = await usage.utilization()
     except RaftallocError:
@@ -154,6 +155,25 @@ async def check_kinds(
         for quota in definitions
         for warning in (*subtype_warnings(quota, offered), *model_warnings(quota, fleet.gpu_models))
     ]
+
+
+async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[str]:
+    """Return a warning for each quota whose limits do not cover a subtype among `offered`."""
+    subtypes = sorted(kind for kind in offered if "." in kind)
+    if not subtypes:
+        return []
+    try:
+        known = (await quotas.list_quotas(quotas_pb2.ListQuotasRequest())).quotas
+    except RaftallocError:
+        return []  # A node's own role may not read quotas.
+    warnings = [
+        warning
+        for usage in known
+        for warning in subtype_warnings(definition_from_usage(usage, usage.agent_type), subtypes)
+    ]
+    if rest := warnings[_WARNINGS_MAX:]:
+        return [*warnings[:_WARNINGS_MAX], f"{len(rest)} more limits do not cover a subtype"]
+    return warnings
 
 
 async def is_configured(quotas: QuotasService, name: str) -> bool:

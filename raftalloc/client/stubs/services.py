@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import copy
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import (
     admin_pb2,
     events_pb2,
     fleet_pb2,
+    reservations_pb2,
     rollups_pb2,
     simulation_pb2,
 )
 from raftalloc.client.batching.watch_mux import WatchMultiplexer
+from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.streams import watch
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, background_delay
+from raftalloc.client.stubs.gpu_nodes import GpuNodes
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -204,12 +208,27 @@ class AdminService(generated.AdminService):
         )
 
 
+class ReservationsService(generated.ReservationsService):
+    """Reservations. See `Client` for common arguments and errors."""
+
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
+
+    async def reserve(
+        self, request: reservations_pb2.ReserveRequest, *, timeout: float | None = None
+    ) -> reservations_pb2.ReserveResponse:
+        """Reserve capacity for a time window. A `gpu.memory_gb` constraint applies to each card."""
+        return await super().reserve(await self._gpu_nodes.resolve(request), timeout=timeout)
+
+
 class SimulationService(generated.SimulationService):
     """What-if evaluation. See `Client` for common arguments and errors."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self._terms = TermsCheck(caller)
+        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
 
     async def what_if(
         self, request: simulation_pb2.WhatIfRequest, *, timeout: float | None = None
@@ -222,6 +241,10 @@ class SimulationService(generated.SimulationService):
         """
         seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
         await self._terms.check((step.allocate for step in request.steps), seconds)
+        request = copy.copy(request)
+        for step in request.steps:
+            if names_memory(step.allocate):
+                step.allocate.CopyFrom(await self._gpu_nodes.resolve(step.allocate))
         return await self._caller.call_replica(
             "",
             self._method("WhatIf"),

@@ -8,7 +8,7 @@ import functools
 import threading
 import time
 from collections.abc import Coroutine, Generator, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftalloc.client.model.names import check_name
 from raftalloc.client.throttle.bill import Bill, excess, of_cost, of_usage
@@ -18,7 +18,7 @@ from raftalloc.client.throttle.permit import Permit
 from raftalloc.client.throttle.usage import TokenUsage, UsageRange
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.quantities import DURATION_MS_MAX
-from raftalloc.errors import RateLimited
+from raftalloc.errors import InvalidRequest, RateLimited
 from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
@@ -52,6 +52,23 @@ class _Limiter:
         self._name = name
         self._find_driver = find_driver
         self._driver = driver
+        self._recipe: tuple[Callable[..., Any], tuple[Any, ...]] | None = None
+        """The call that creates an equal limiter in another process."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._recipe is None:
+            raise InvalidRequest(
+                "limiter",
+                "belongs to an allocation, which another process cannot share",
+                "acquire in the worker, or pass a limiter from the manager's rate_limiter",
+            )
+        return self._recipe
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        return self
 
     @property
     def name(self) -> str:
@@ -200,6 +217,7 @@ class SyncRateLimiter(_Limiter):
 
     def __init__(self, limiter: RateLimiter) -> None:
         super().__init__(limiter._driver, limiter._find_driver, limiter._name)
+        self._recipe = SyncRateLimiter, (limiter,)
 
     def acquire(
         self,

@@ -438,9 +438,11 @@ def _describe_shortage(record: records.Blocker, subject: str) -> str:
             f"{requested} of {record.kind} requested, more than some nodes have; "
             f"the most on one node is {available}"
         )
+    unit = display_unit(record.kind)
+    if available == "1" and unit in ("cores", "GPUs", "connections", "units"):
+        unit = unit.removesuffix("s")
     return (
-        f"{subject}: not enough {record.kind}: {requested} requested, "
-        f"{available} {display_unit(record.kind)} available"
+        f"{subject}: not enough {record.kind}: {requested} requested, {available} {unit} available"
     )
 
 

@@ -15,6 +15,7 @@ from raftalloc.client.model.rate_limits import (
     DIMENSIONS,
     build_set_rate_limit_request,
     check_count,
+    pattern_warnings,
 )
 from raftalloc.config import Config
 from raftalloc.config.quotas import DEFAULT, ROOT
@@ -70,6 +71,7 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         for name, entry in wanted.items():
             if entry.request.quota not in known and name not in current:
                 raise entry.error("", "quota not found", "define it under `limits`")
+            context.notes += pattern_warnings(entry.request)
         result = super().resolve(wanted, context)
         for provider in context.result["providers"].values() if config.api_rate_limit else ():
             for name in (each for each in api_limit_names(provider.request) if each not in wanted):

@@ -17,6 +17,7 @@ from raftalloc.client.model.rate_limits import (
     build_set_rate_limit_request,
     check_count,
     check_limit_key,
+    pattern_warnings,
 )
 from raftalloc.errors import InvalidRequest
 
@@ -117,6 +118,8 @@ def set_limit(
     )
     response = connection.call(lambda client: client.throttle.set_limit(request))
     connection.show(response, lambda: tables.print_limit(response.status))
+    for warning in pattern_warnings(request.limit):
+        output.print_line(f"warning: {warning}", error=True)
 
 
 @app.command("list")

@@ -86,6 +86,7 @@ def show_quota(connection: Connection, agent_type: AgentType) -> None:
     request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
     response = connection.call(lambda client: client.quotas.get_quota_usage(request))
     connection.show(response, lambda: _print_quota(response.quota))
+    _warn_about_kinds(connection, [definition_from_usage(response.quota, agent_type)])
 
 
 @app.command("set")

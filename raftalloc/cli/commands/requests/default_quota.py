@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftalloc.api.v1 import access_pb2
 from raftalloc.cli.request_options import DEFAULT_AGENT
-from raftalloc.errors import Forbidden, ReplicaFailed
+from raftalloc.client.handles.own_quota import find_own_quota
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import allocator_pb2
@@ -16,14 +14,5 @@ if TYPE_CHECKING:
 
 async def use_own_quota(client: Client, request: allocator_pb2.AllocateRequest) -> None:
     """Charge the caller's only quota if the default agent would be denied."""
-    if request.agent_id != DEFAULT_AGENT or request.agent_type:
-        return
-    with suppress(
-        Forbidden, ReplicaFailed
-    ):  # No role, or a release without roles. The request reports it.
-        identity = await client.access.who_am_i()
-        quotas = {each.binding.quota for each in identity.grants if "allocate" in each.permissions}
-        if len(quotas) == 1 and "" not in quotas:
-            question = access_pb2.CanIRequest(permission="allocate", quota=DEFAULT_AGENT)
-            if not (await client.access.can_i(question)).allowed:
-                (request.agent_type,) = quotas
+    if request.agent_id == DEFAULT_AGENT and not request.agent_type:
+        request.agent_type = await find_own_quota(client, DEFAULT_AGENT)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
+from raftalloc.cli.commands.requests.default_quota import use_own_quota
 from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
 
 RANGE_NOT_READY = "not ready yet; try again shortly"
 RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent work"
@@ -68,7 +72,13 @@ def explain(
 
 def show_explanation(connection: Connection, request: allocator_pb2.ExplainRequest) -> None:
     """Fetch and print an explanation, then exit with 1 unless the request fits."""
-    response = connection.call(lambda client: client.allocator.explain(request))
+
+    async def call(client: Client) -> allocator_pb2.ExplainResponse:
+        if connection.has_credentials():
+            await use_own_quota(client, request.request)
+        return await client.allocator.explain(request)
+
+    response = connection.call(call)
     connection.show(response, lambda: _print_explanation(response))
     if response.verdict != allocator_pb2.ExplainResponse.VERDICT_FITS_NOW:
         raise typer.Exit(int(output.Exit.FAILURE))
@@ -124,17 +134,31 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
     if not (is_paused or _is_pool_victim(response.decision)):  # Neither searches for nodes.
         output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
-    print_blockers(response)
+    if not _verdict_says_all(response):
+        print_blockers(response)
+        _print_blocker_sets(response)
+    if response.changes:
+        changes = ", and ".join(change.message for change in response.changes)
+        suffix = _alternative_suffix(response.changes[0].alternative)
+        output.print_line(f"smallest change that would let it start{suffix}: {changes}")
+
+
+def _print_blocker_sets(response: allocator_pb2.ExplainResponse) -> None:
     for number, blocker_set in enumerate(response.sets, 1):
         words = " and ".join(blocker.message for blocker in blocker_set.blockers)
         suffix = _alternative_suffix(blocker_set.blockers[0].alternative)
         output.print_line(
             f"blocker set {number}{suffix}: {words}", note="blocks the request on its own"
         )
-    if response.changes:
-        changes = ", and ".join(change.message for change in response.changes)
-        suffix = _alternative_suffix(response.changes[0].alternative)
-        output.print_line(f"smallest change that would let it start{suffix}: {changes}")
+
+
+def _verdict_says_all(response: allocator_pb2.ExplainResponse) -> bool:
+    """Return whether the blockers would only repeat the one shortage that the verdict names."""
+    in_sets = (each for blocker_set in response.sets for each in blocker_set.blockers)
+    kinds = {each.kind for each in (*response.blockers, *in_sets)}
+    return len(response.blockers) == 1 and [response.never.field] == [
+        f"resources.{kind}" for kind in kinds
+    ]
 
 
 def _is_pool_victim(decision: allocator_pb2.Decision) -> bool:

@@ -41,6 +41,7 @@ from raftalloc.client.handles.pinning import (
     uses_node,
 )
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
+from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -223,7 +224,9 @@ class _Runner:
             is_from_terminal = job is not None and job.had_terminal and not self._was_interrupted
             os.kill(-os.getpgrp() if is_from_terminal else os.getpid(), signal.SIGINT)
 
-    async def _run_job(self, client: Client, allocation: Allocation, devices: str) -> int:
+    async def _run_job(
+        self, client: Client, allocation: Allocation, devices: str, suppliers: dict[str, str]
+    ) -> int:
         # The quota may have set the duration.
         if allocation.ends_at and allocation.granted_at and not allocation.end_imposed:
             seconds = (allocation.ends_at - allocation.granted_at).total_seconds()
@@ -239,7 +242,7 @@ class _Runner:
             survives_outage=self._options.survive_outage,
         )
         self._handle_signals(_OTHER_SIGNALS)
-        environment = build_environment(allocation, devices)
+        environment = build_environment(allocation, devices, suppliers)
         try:
             job = self._job = Job(self._command, environment, supervisor.seconds_covered())
         except OSError as error:
@@ -262,8 +265,8 @@ class _Runner:
             notify(f"warning: the command exited with 0 but was {cause}; its work may be partial")
         return job.exit_code
 
-    async def _acquire(self, session: Session) -> tuple[Allocation, str]:
-        """Return the allocation and its GPUs."""
+    async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
+        """Return the allocation, its GPUs and the variables that name its suppliers."""
         nodes = await _pin_to_host(session.client, self._request, self._hostname)
         await use_own_quota(session.client, self._request)
         try:
@@ -276,7 +279,7 @@ class _Runner:
             if allocation.node_id not in nodes:  # It was registered during the wait.
                 raise unknown_host(self._hostname)
             devices = cuda_visible_devices(allocation.devices, nodes[allocation.node_id].attributes)
-        return allocation, devices
+        return allocation, devices, await supplier_variables(session.client, allocation)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:
         for signum in signals:

@@ -1,0 +1,198 @@
+"""Turn GPU memory, as a size or a constraint, into the models and shares that the cluster places.
+
+A request for a size starts as one whole card with a `gpu.memory_gb` constraint, which is safe to
+submit as it is. A label records the size. `resolve` then makes one alternative for each size of card.
+
+The cluster tells a node's cards apart only by model, so cards of one model count as the smallest.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections import defaultdict
+from fractions import Fraction
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.gpu_cards import MEMORY_ATTRIBUTE, card_sizes
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+from raftalloc.api.v1.types_pb2 import Constraint, Terms
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, format_quantity, unit_scale
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.numbers import parse_number
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftalloc.api.v1.fleet_pb2 import Node
+    from raftalloc.api.v1.reservations_pb2 import ReserveRequest
+
+    Demand = AllocateRequest | ReserveRequest | Terms.GangRole
+
+SIZE_LABEL: Final = "gpu.memory_mib"
+_ALTERNATIVES_MAX: Final = 4
+_VALUES_MAX: Final = 64
+_COMPARISONS: Final = {
+    Constraint.OPERATOR_GT: operator.gt,
+    Constraint.OPERATOR_GE: operator.ge,
+    Constraint.OPERATOR_LT: operator.lt,
+    Constraint.OPERATOR_LE: operator.le,
+}
+
+
+def request_size(request: AllocateRequest, mib: int) -> None:
+    """Make a request for one card ask for `mib` of its memory."""
+    request.terms.labels[SIZE_LABEL] = str(mib)
+    gigabytes = format_quantity("memory", mib)
+    request.constraints.add(
+        key=MEMORY_ATTRIBUTE, operator=Constraint.OPERATOR_GE, values=[gigabytes]
+    )
+
+
+def requested_size(request: AllocateRequest) -> int:
+    """Return the MiB of GPU memory that a request asks for, or 0."""
+    text = request.terms.labels.get(SIZE_LABEL, "")
+    return int(text) if text.isdecimal() and len(text) < 19 else 0
+
+
+def names_memory(demand: Demand) -> bool:
+    """Return whether a demand or one of its roles has GPUs and a constraint on their memory."""
+    if (
+        isinstance(demand, AllocateRequest)
+        and demand.gang
+        and any(map(names_memory, demand.terms.roles))
+    ):
+        return True
+    return GPU in demand.resources and any(
+        each.key == MEMORY_ATTRIBUTE for each in demand.constraints
+    )
+
+
+def may_match(node: Node, constraints: Iterable[Constraint], pool: str = "") -> bool:
+    """Check the pool and required values. Other rules may still exclude the node."""
+    attributes = {"node_id": node.node_id, **node.attributes}
+    return pool in ("", attributes.get("pool")) and all(
+        attributes.get(each.key) in each.values
+        for each in constraints
+        if each.operator == Constraint.OPERATOR_IN
+    )
+
+
+def resolve(demand: Demand, nodes: Sequence[Node]) -> None:
+    """Rewrite a demand in place for the cards of `nodes`. It is unchanged if no card suits it."""
+    if not isinstance(demand, AllocateRequest):
+        _select_cards(demand, nodes)
+        return
+    for role in demand.terms.roles:
+        _select_cards(role, nodes, demand.terms.pool)
+    mib = requested_size(demand)
+    sizes = _select_cards(demand, nodes, demand.terms.pool, always=bool(mib))
+    if mib and sizes:
+        _split_by_size(demand, Fraction(mib, unit_scale("memory")), sizes)
+
+
+def describe_shortage(request: AllocateRequest, nodes: Sequence[Node]) -> tuple[str, str] | None:
+    """Return a message and a remedy if no card is known to have the requested size."""
+    mib = requested_size(request)
+    others = [each for each in request.constraints if each.key != MEMORY_ATTRIBUTE]
+    matching = (node for node in nodes if may_match(node, others, request.terms.pool))
+    largest = max((size for node in matching for size in card_sizes(node)), key=float, default="")
+    if not mib or float(largest or 0) * unit_scale("memory") >= mib:
+        return None
+    message = f"no GPU is known to have {format_quantity('memory', mib)} GB of memory"
+    if largest:
+        return f"{message}; the largest has {largest} GB", "request less, or whole GPUs"
+    return message, f"register a node with GPUs and the attribute {MEMORY_ATTRIBUTE}"
+
+
+def _select_cards(
+    demand: Demand, nodes: Sequence[Node], pool: str = "", *, always: bool = False
+) -> dict[str, Fraction]:
+    """Replace the memory constraints with GPU models, and return each model's smallest size.
+
+    Unless `always` is set, this is skipped if each node's one size lets the cluster check them.
+    """
+    bounds = [each for each in demand.constraints if each.key == MEMORY_ATTRIBUTE]
+    others = [each for each in demand.constraints if each.key != MEMORY_ATTRIBUTE]
+    nodes = [node for node in nodes if may_match(node, others, pool)]
+    is_mixed = any(set(card_sizes(node)) - {node.attributes[MEMORY_ATTRIBUTE]} for node in nodes)
+    if not (bounds and GPU in demand.resources and (always or is_mixed)):
+        return {}
+    allowed = set(map(_fold, demand.gpu_models))
+    sizes: dict[str, Fraction] = {}
+    unsuited: dict[str, set[str]] = defaultdict(set)
+    values = set()
+    for node in nodes:
+        models = (_fold(device.model) for device in node.devices)
+        cards = [
+            (model, size)
+            for model, size in zip(models, card_sizes(node), strict=False)
+            # Discovery appends the size to the larger cards of a model.
+            if not allowed or allowed & {model, model.removesuffix(f" {size}gb")}
+        ]
+        refused = {model for model, size in cards if not _satisfies(size, bounds)}
+        unsuited[node.node_id] = refused
+        for model, size in cards:
+            if model not in refused:
+                sizes[model] = min(Fraction(size), sizes.get(model, Fraction(size)))
+                values.add(node.attributes[MEMORY_ATTRIBUTE])
+    if not sizes:
+        return {}
+    # The constraint on known values also excludes a node of another size that joins during a wait.
+    known = Constraint(key=MEMORY_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=sorted(values))
+    excluded = [
+        node.node_id
+        for node in nodes
+        if node.attributes[MEMORY_ATTRIBUTE] in values
+        and (unsuited[node.node_id] & sizes.keys() or not card_sizes(node))
+    ]
+    del demand.constraints[:]
+    demand.constraints.extend([*others, known])
+    for start in range(0, len(excluded), _VALUES_MAX):
+        names = excluded[start : start + _VALUES_MAX]
+        demand.constraints.add(key="node_id", operator=Constraint.OPERATOR_NOT_IN, values=names)
+    demand.gpu_models[:] = sorted(sizes)
+    for each in demand.terms.alternatives if isinstance(demand, AllocateRequest) else ():
+        if GPU in each.resources and not each.gpu_models:
+            each.gpu_models[:] = sorted(sizes)
+    return sizes
+
+
+def _split_by_size(request: AllocateRequest, size: Fraction, cards: dict[str, Fraction]) -> None:
+    """Ask for a share of each size of card, smallest first, to keep the large ones free."""
+    fallbacks = list(request.terms.alternatives)
+    has_one_demand = request.terms.roles or request.reservation_id or request.reservation
+    count = 1 if has_one_demand else max(1, 1 + _ALTERNATIVES_MAX - len(fallbacks))
+    steps = sorted(set(cards.values()))[:count]  # Larger cards count as the last step.
+    choices = [
+        Terms.Alternative(
+            resources={**request.resources, GPU: math.ceil(DEVICE_UNITS * size / step)},
+            gpu_models=sorted(model for model in cards if min(cards[model], steps[-1]) == step),
+        )
+        for step in steps
+    ]
+    request.resources[GPU] = choices[0].resources[GPU]
+    request.gpu_models[:] = choices[0].gpu_models
+    del request.terms.alternatives[:]
+    request.terms.alternatives.extend([*choices[1:], *fallbacks])
+
+
+def _fold(model: str) -> str:
+    """Fold only ASCII letters, as the cluster does when it compares models."""
+    return model.encode().lower().decode()
+
+
+def _satisfies(size: str, constraints: Iterable[Constraint]) -> bool:
+    return all(_matches(size, each) for each in constraints)
+
+
+def _matches(size: str, constraint: Constraint) -> bool:
+    if compare := _COMPARISONS.get(constraint.operator):
+        if len(constraint.values) != 1:
+            raise InvalidRequest("constraints", "a comparison takes one value")
+        return bool(
+            compare(Fraction(size), parse_number(constraint.values[0], field="constraints"))
+        )
+    if constraint.operator in (Constraint.OPERATOR_IN, Constraint.OPERATOR_NOT_IN):
+        return (size in constraint.values) == (constraint.operator == Constraint.OPERATOR_IN)
+    return constraint.operator == Constraint.OPERATOR_EXISTS

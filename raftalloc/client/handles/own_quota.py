@@ -1,0 +1,25 @@
+"""Choose the quota of a request whose caller may not use the default one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import access_pb2
+from raftalloc.errors import Forbidden, ReplicaFailed
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
+
+
+async def find_own_quota(client: Client, default: str) -> str:
+    """Return the caller's only quota if it may not allocate in `default`, and otherwise ""."""
+    # No role, or a release without roles. The request reports it.
+    with suppress(Forbidden, ReplicaFailed):
+        identity = await client.access.who_am_i()
+        quotas = {each.binding.quota for each in identity.grants if "allocate" in each.permissions}
+        if len(quotas) == 1 and "" not in quotas:
+            question = access_pb2.CanIRequest(permission="allocate", quota=default)
+            if not (await client.access.can_i(question)).allowed:
+                return quotas.pop()
+    return ""

@@ -1,0 +1,104 @@
+"""Requests for shares of a card and for GPU memory."""
+
+import pytest
+
+from raftalloc import InvalidRequest, Rejected, ResourceRequest, SyncResourceManager
+from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
+
+
+@pytest.fixture
+def manager(tmp_path):
+    with SyncResourceManager(data_dir=tmp_path) as opened:
+        yield opened
+
+
+@pytest.fixture(params=["Small", "Large"], ids=["two models", "one model"])
+def mixed(request, manager, cards):  # noqa: F811
+    """A discovered machine whose card 0 has 8 GB, and card 1 has 16 GB."""
+    cards[:] = [Card("GPU-a", request.param, 8192), Card("GPU-b", "Large", 16_384)]
+    manager.start_resource_tracking()
+    return manager
+
+
+def declare(manager, node_id, sizes, *models):
+    manager.register_node(node_id, {}, devices=models, attributes={"gpu.memory_gb": sizes})
+
+
+def share(manager, amount, **options):
+    allocation = manager.acquire(gpu=amount, agent_id="a", **options)
+    return *allocation.devices, allocation.allocated_resources["gpu"]
+
+
+@pytest.mark.parametrize("kind", ["gpu", "cpu", "memory", "browser"])
+def test_n_shares_of_one_nth_fit(manager, kind):
+    manager.register_node("n", {"cpu": 1, "memory": 1, "browser": 1}, devices=["T4"])
+    for count, amount in ((3, 1 / 3), (3, "1/3"), (6, 1 / 6), (7, "1/7")):
+        request = ResourceRequest(agent_id="a", resources={kind: amount})
+        allocations = manager.allocate_many([request] * (count + 1))
+        assert sum(map(bool, allocations)) == count
+        for allocation in allocations:
+            allocation.release()
+
+
+@pytest.mark.parametrize(
+    ("kind", "amount", "units"), [("gpu", 1e-5, 1), ("memory", "1.5Mi", 2), ("cpu", "2/3", 666)]
+)
+def test_demand_never_rounds_to_zero_and_bytes_round_up(kind, amount, units):
+    message = ResourceRequest(agent_id="a", resources={kind: amount}).to_message()
+    assert message.resources[kind] == units
+
+
+def test_size_becomes_a_share_of_the_granted_card(mixed):
+    assert share(mixed, "10Gi") == (1, 0.625)
+    assert share(mixed, "6GB") == (0, 0.75)
+    assert share(mixed, "4Gi") == (1, 0.25)
+    with pytest.raises(Rejected) as caught:
+        share(mixed, "4Gi")
+    assert (caught.value.code, caught.value.field) == ("NO_CAPACITY", "resources.gpu")
+
+
+@pytest.mark.parametrize("kind", ["gpu_memory", "gpu.memory", "vram"])
+def test_other_names_for_gpu_memory_suggest_a_size(manager, kind):
+    with pytest.raises(InvalidRequest, match="gpu=10Gi"):
+        manager.acquire({kind: 4}, agent_id="a")
+
+
+def test_memory_constraint_matches_each_card(mixed):
+    assert share(mixed, 0.5, constraints="gpu.memory_gb>=12") == (1, 0.5)
+    assert share(mixed, 0.5, constraints="gpu.memory_gb<12") == (0, 0.5)
+    with pytest.raises(Rejected):
+        share(mixed, 1, constraints="gpu.memory_gb>=12")
+
+
+def test_explanation_and_reservation_match_each_card(mixed):
+    request = ResourceRequest(agent_id="a", resources={"gpu": "10Gi"})
+    assert mixed.explain(request).feasible_count == 1
+    assert mixed.reserve_resources(
+        workflow_id="w", start_time="earliest", duration=60, resources={"gpu": 1},
+        constraints="gpu.memory_gb>=12",
+    )  # fmt: skip
+
+
+def test_size_avoids_smaller_cards_of_the_same_model(manager):
+    declare(manager, "small", "8,40", "A100", "Other")
+    declare(manager, "large", "8,80", "T4", "A100")
+    assert manager.acquire(gpu="60Gi", agent_id="a").node_id == "large"
+    with pytest.raises(Rejected):
+        share(manager, "60Gi")
+
+
+def test_size_above_every_card_names_the_largest(mixed):
+    with pytest.raises(Rejected, match="the largest has 16 GB"):
+        share(mixed, "20Gi")
+
+
+def test_size_without_known_sizes_names_the_attribute(manager):
+    manager.register_node("n", {}, devices=["T4"])
+    with pytest.raises(Rejected) as caught:
+        share(manager, "1Gi")
+    assert "attribute gpu.memory_gb" in caught.value.remedy
+
+
+def test_resize_to_a_size_is_refused(mixed):
+    with pytest.raises(InvalidRequest, match="only the main demand"):
+        mixed.acquire(gpu="1Gi", agent_id="a").resize({"gpu": "2Gi"})

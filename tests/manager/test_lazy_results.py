@@ -1,0 +1,110 @@
+"""`requires` holds its resources until a context manager's block or a lazy result ends."""
+
+import asyncio
+import io
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+from raftalloc import SyncResourceManager
+
+
+@pytest.fixture
+def manager(tmp_path):
+    with SyncResourceManager(data_dir=tmp_path) as opened:
+        opened.register_node("n", {"browser": 1})
+        yield opened
+
+
+@pytest.fixture
+def requires(manager):
+    return manager.requires(browser=1, agent_id="a")
+
+
+@pytest.fixture
+def held(manager):
+    return lambda: manager.get_utilization_metrics().active_allocations
+
+
+@contextmanager
+def open_page():
+    yield "page"
+
+
+@asynccontextmanager
+async def open_page_async():
+    yield "page"
+
+
+class Page:
+    def __enter__(self):
+        return "page"
+
+    def __exit__(self, *_):
+        pass
+
+
+@pytest.mark.parametrize("function", [open_page, lambda: open_page(), lambda: Page()])
+def test_context_manager_holds_for_its_block(requires, held, function):
+    block = requires(function)()
+    with pytest.raises(KeyError), block as page:  # noqa: PT012
+        assert (page, held()) == ("page", 1)
+        raise KeyError
+    assert held() == 0
+
+
+@pytest.mark.parametrize("function", [open_page_async, lambda: open_page_async()])
+def test_async_context_manager_holds_for_its_block(requires, held, function):
+    async def scenario():
+        block = requires(function)()
+        async with block as page:
+            assert (page, held()) == ("page", 1)
+        assert held() == 0
+
+    asyncio.run(scenario())
+
+
+def test_iterator_holds_until_it_is_exhausted(requires, held):
+    generator = requires(lambda: (held() for _ in "ab"))()
+    assert list(generator) == [1, 1]
+    assert list(requires(lambda: map(lambda _: held(), "a"))()) == [1]  # noqa: C417
+    assert held() == 0
+
+
+@pytest.mark.parametrize("steps", [0, 1])
+def test_dropped_iterator_releases(manager, steps):
+    function = manager.requires(browser=1, agent_id="a", wait=60)(lambda: (n for n in (1, 2)))
+    generator = function()
+    for _ in range(steps):
+        next(generator)
+    del generator
+    assert list(function()) == [1, 2]
+
+
+def test_async_iterator_holds_until_it_is_exhausted(requires, held):
+    async def rows():
+        yield held()
+
+    @requires
+    async def query():
+        return rows()
+
+    async def scenario():
+        return [row async for row in await query()]
+
+    assert asyncio.run(scenario()) == [1]
+    assert held() == 0
+
+
+def test_future_holds_until_it_is_done(manager, requires, held):
+    future = requires(lambda: Future())()
+    assert held() == 1
+    future.set_result(None)
+    assert manager.acquire(browser=1, agent_id="b", wait=60)
+
+
+def test_result_with_other_uses_is_returned_unchanged(requires, held):
+    file = io.StringIO()
+    assert requires(lambda: file)() is file
+    assert held() == 0
