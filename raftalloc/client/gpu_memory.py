@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import math
 import operator
-from collections import defaultdict
 from fractions import Fraction
-from typing import TYPE_CHECKING, Final
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.gpu_cards import MEMORY_ATTRIBUTE, card_sizes
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
@@ -79,16 +79,24 @@ def may_match(node: Node, constraints: Iterable[Constraint], pool: str = "") -> 
 
 
 def resolve(demand: Demand, nodes: Sequence[Node]) -> None:
-    """Rewrite a demand in place for the cards of `nodes`. It is unchanged if no card suits it."""
+    """Rewrite a demand in place for the cards of `nodes`, which are all that have GPUs."""
     if not isinstance(demand, AllocateRequest):
         _select_cards(demand, nodes)
         return
-    for role in demand.terms.roles:
-        _select_cards(role, nodes, demand.terms.pool)
+    terms = demand.terms
+    for role in terms.roles:
+        _select_cards(role, nodes, terms.pool)
     mib = requested_size(demand)
-    sizes = _select_cards(demand, nodes, demand.terms.pool, always=bool(mib))
+    # Constraints apply to every alternative, but a size belongs only to the main demand.
+    is_size_only = bool(mib) and len(_memory_constraints(demand)) == 1
+    spares_alternatives = is_size_only and bool(terms.alternatives)
+    sizes = _select_cards(
+        demand, nodes, terms.pool, always=bool(mib), spares_alternatives=spares_alternatives
+    )
     if mib and sizes:
         _split_by_size(demand, Fraction(mib, unit_scale("memory")), sizes)
+    elif spares_alternatives:
+        _skip_main_demand(demand)
 
 
 def describe_shortage(request: AllocateRequest, nodes: Sequence[Node]) -> tuple[str, str] | None:
@@ -106,56 +114,92 @@ def describe_shortage(request: AllocateRequest, nodes: Sequence[Node]) -> tuple[
 
 
 def _select_cards(
-    demand: Demand, nodes: Sequence[Node], pool: str = "", *, always: bool = False
+    demand: Demand,
+    nodes: Sequence[Node],
+    pool: str = "",
+    *,
+    always: bool = False,
+    spares_alternatives: bool = False,
 ) -> dict[str, Fraction]:
     """Replace the memory constraints with GPU models, and return each model's smallest size.
 
-    Unless `always` is set, this is skipped if each node's one size lets the cluster check them.
+    The demand is unchanged if no card suits it. Unless `always` is set, it is also unchanged if each
+    node has one size, which the cluster can check by itself.
     """
-    bounds = [each for each in demand.constraints if each.key == MEMORY_ATTRIBUTE]
+    bounds = _memory_constraints(demand)
     others = [each for each in demand.constraints if each.key != MEMORY_ATTRIBUTE]
     nodes = [node for node in nodes if may_match(node, others, pool)]
-    is_mixed = any(set(card_sizes(node)) - {node.attributes[MEMORY_ATTRIBUTE]} for node in nodes)
+    is_mixed = any(set(card_sizes(node)) - {_memory_value(node)} for node in nodes)
     if not (bounds and GPU in demand.resources and (always or is_mixed)):
         return {}
-    allowed = set(map(_fold, demand.gpu_models))
-    sizes: dict[str, Fraction] = {}
-    unsuited: dict[str, set[str]] = defaultdict(set)
-    values = set()
-    for node in nodes:
-        models = (_fold(device.model) for device in node.devices)
-        cards = [
-            (model, size)
-            for model, size in zip(models, card_sizes(node), strict=False)
-            # Discovery appends the size to the larger cards of a model.
-            if not allowed or allowed & {model, model.removesuffix(f" {size}gb")}
-        ]
-        refused = {model for model, size in cards if not _satisfies(size, bounds)}
-        unsuited[node.node_id] = refused
-        for model, size in cards:
-            if model not in refused:
-                sizes[model] = min(Fraction(size), sizes.get(model, Fraction(size)))
-                values.add(node.attributes[MEMORY_ATTRIBUTE])
+    sizes, values, refused = _survey(nodes, bounds, set(map(_fold, demand.gpu_models)))
     if not sizes:
         return {}
-    # The constraint on known values also excludes a node of another size that joins during a wait.
-    known = Constraint(key=MEMORY_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=sorted(values))
-    excluded = [
-        node.node_id
-        for node in nodes
-        if node.attributes[MEMORY_ATTRIBUTE] in values
-        and (unsuited[node.node_id] & sizes.keys() or not card_sizes(node))
-    ]
     del demand.constraints[:]
-    demand.constraints.extend([*others, known])
+    demand.constraints.extend(others)
+    demand.gpu_models[:] = sorted(sizes)
+    if not spares_alternatives:
+        # This keeps the list below short, and excludes a node of another size that joins during a wait.
+        demand.constraints.add(
+            key=MEMORY_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=sorted(values)
+        )
+        nodes = [node for node in nodes if _memory_value(node) in values]
+        for each in demand.terms.alternatives if isinstance(demand, AllocateRequest) else ():
+            if GPU in each.resources and not each.gpu_models:
+                each.gpu_models[:] = sorted(sizes)
+    excluded = [node.node_id for node in nodes if refused[node.node_id] & sizes.keys()]
     for start in range(0, len(excluded), _VALUES_MAX):
         names = excluded[start : start + _VALUES_MAX]
         demand.constraints.add(key="node_id", operator=Constraint.OPERATOR_NOT_IN, values=names)
-    demand.gpu_models[:] = sorted(sizes)
-    for each in demand.terms.alternatives if isinstance(demand, AllocateRequest) else ():
-        if GPU in each.resources and not each.gpu_models:
-            each.gpu_models[:] = sorted(sizes)
     return sizes
+
+
+class _Survey(NamedTuple):
+    """The cards that suit a demand.
+
+    Attributes:
+        sizes: The smallest suitable size of each model.
+        values: The `gpu.memory_gb` values of the nodes that have such a card.
+        refused: By node ID, the models with a card that is unsuitable or of unknown size.
+    """
+
+    sizes: dict[str, Fraction]
+    values: set[str]
+    refused: dict[str, set[str]]
+
+
+def _survey(nodes: Sequence[Node], bounds: Sequence[Constraint], allowed: set[str]) -> _Survey:
+    survey = _Survey({}, set(), {})
+    for node in nodes:
+        models = [_fold(device.model) for device in node.devices]
+        cards = list(zip_longest(models, card_sizes(node), fillvalue=""))
+        refused = {model for model, size in cards if not (size and _satisfies(size, bounds))}
+        survey.refused[node.node_id] = refused
+        for model, size in cards:
+            # Discovery appends the size to the larger cards of a model.
+            is_allowed = not allowed or allowed & {model, model.removesuffix(f" {size}gb")}
+            if is_allowed and model not in refused:
+                survey.sizes[model] = min(Fraction(size), survey.sizes.get(model, Fraction(size)))
+                survey.values.add(_memory_value(node))
+    return survey
+
+
+def _memory_value(node: Node) -> str:
+    return node.attributes.get(MEMORY_ATTRIBUTE, "")
+
+
+def _memory_constraints(demand: Demand) -> list[Constraint]:
+    return [each for each in demand.constraints if each.key == MEMORY_ATTRIBUTE]
+
+
+def _skip_main_demand(request: AllocateRequest) -> None:
+    """Replace a size that no card has with the first alternative."""
+    first = request.terms.alternatives.pop(0)
+    request.resources.clear()
+    request.resources.update(first.resources)
+    request.gpu_models[:] = first.gpu_models
+    request.constraints.remove(*_memory_constraints(request))
+    del request.terms.labels[SIZE_LABEL]
 
 
 def _split_by_size(request: AllocateRequest, size: Fraction, cards: dict[str, Fraction]) -> None:

@@ -2,7 +2,14 @@
 
 import pytest
 
-from raftalloc import InvalidRequest, Rejected, ResourceRequest, SyncResourceManager
+from raftalloc import (
+    Alternative,
+    InvalidRequest,
+    Rejected,
+    ResourceRequest,
+    SyncResourceManager,
+    Terms,
+)
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
 
 
@@ -85,6 +92,20 @@ def test_size_avoids_smaller_cards_of_the_same_model(manager):
     assert manager.acquire(gpu="60Gi", agent_id="a").node_id == "large"
     with pytest.raises(Rejected):
         share(manager, "60Gi")
+
+
+@pytest.mark.parametrize("size", ["10Gi", "99Gi"])
+def test_size_does_not_constrain_the_alternatives(manager, size):
+    declare(manager, "known", "16", "T4")
+    manager.register_node("unknown", {"cpu": 1}, devices=["L4"])
+    share(manager, "16Gi")
+    terms = Terms(alternatives=[Alternative({"cpu": 1})])
+    assert manager.acquire(gpu=size, agent_id="a", terms=terms).allocated_resources == {"cpu": 1}
+
+
+def test_gang_members_each_get_the_size(mixed):
+    gang = mixed.acquire(gpu="5Gi", agent_id="a", count=3, gang=True)
+    assert [each.allocated_resources["gpu"] for each in gang.members] == [0.313] * 3
 
 
 def test_size_above_every_card_names_the_largest(mixed):

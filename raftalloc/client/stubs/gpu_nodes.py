@@ -6,7 +6,6 @@ import asyncio
 import copy
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from raftalloc.api.gpu_cards import MEMORY_ATTRIBUTE
 from raftalloc.client import gpu_memory
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Forbidden
@@ -69,6 +68,6 @@ class GpuNodes:
                 nodes = [node async for node in self._list_nodes()]
             except Forbidden:  # The unresolved request is safe.
                 nodes = []
-            self._nodes = [node for node in nodes if MEMORY_ATTRIBUTE in node.attributes]
+            self._nodes = [node for node in nodes if node.devices]
             self._listings_done = self._listings_started
             self._valid_until = loop_time() + _REUSE_S if len(nodes) > _SMALL_FLEET else 0.0

@@ -216,10 +216,19 @@ class ReservationsService(generated.ReservationsService):
         self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
 
     async def reserve(
-        self, request: reservations_pb2.ReserveRequest, *, timeout: float | None = None
+        self,
+        request: reservations_pb2.ReserveRequest,
+        *,
+        timeout: float | None = None,
+        as_written: bool = False,
     ) -> reservations_pb2.ReserveResponse:
-        """Reserve capacity for a time window. A `gpu.memory_gb` constraint applies to each card."""
-        return await super().reserve(await self._gpu_nodes.resolve(request), timeout=timeout)
+        """Reserve capacity for a time window.
+
+        A `gpu.memory_gb` constraint applies to each card. With `as_written`, it applies to a node's
+        smallest card, and is stored unchanged.
+        """
+        sent = request if as_written else await self._gpu_nodes.resolve(request)
+        return await super().reserve(sent, timeout=timeout)
 
 
 class SimulationService(generated.SimulationService):

@@ -103,7 +103,9 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
         return map(parse_reserve, requests)
 
     async def write(self, request: ReserveRequest, client: Client) -> None:
-        windows = (await client.reservations.reserve(request)).reservation.template.occurrences
+        # Resolved GPU constraints would differ from the file's at the next comparison.
+        response = await client.reservations.reserve(request, as_written=True)
+        windows = response.reservation.template.occurrences
         if codes := [each.code for each in windows if not each.reservation_id]:
             self._notes.append(
                 f"reservation {_name(request)} could not book {len(codes)} of its next "
