@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import ConfigError
+from raftalloc.installation import distribution_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,5 +21,5 @@ def needs_extra(command: str, extra: str, *modules: str) -> Iterator[None]:
         if (error.name or "").partition(".")[0] not in modules:
             raise
         raise ConfigError(
-            f"{command} needs {modules[0]}; install it with: pip install 'raftalloc[{extra}]'"
+            f"{command} needs {modules[0]}; install it with: pip install '{distribution_name()}[{extra}]'"
         ) from None

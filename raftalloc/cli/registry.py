@@ -74,6 +74,11 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "submit",
             "Request resources from nodes and providers atomically.",
         ),
+        "mcp": CommandSpec(
+            "integrations.mcp",
+            "mcp",
+            "Serve resource tools to a coding agent, over the Model Context Protocol.",
+        ),
         "watch": CommandSpec(
             "requests.watch",
             "watch",

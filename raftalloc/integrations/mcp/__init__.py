@@ -1,0 +1,1 @@
+"""`raftalloc mcp`: resource tools for coding agents, over the Model Context Protocol."""

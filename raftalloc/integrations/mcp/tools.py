@@ -1,0 +1,289 @@
+"""The behaviour of the MCP tools, without the protocol.
+
+A request runs in a task of its own, so it keeps its place in the queue when a tool call ends or is
+cancelled. A *ticket* names it from then on, whether it is pending or granted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.gpu_cards import card_sizes, list_cards
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.holders import describe_holders, find_holders
+from raftalloc.client.handles.own_quota import find_own_quota
+from raftalloc.client.handles.pinning import HOSTNAME_KEY, unknown_host
+from raftalloc.client.handles.variables import SUPPLIER, amount_variables, supplier_variables
+from raftalloc.client.model.placement import Terms
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.values.quantities import to_whole_units
+
+if TYPE_CHECKING:
+    from raftalloc.manager import ResourceManager
+
+Result = dict[str, Any]
+Report = Callable[[float, str], Awaitable[None]]
+"""Receives the seconds that a call has waited, and a message."""
+
+AGENT_TYPE: Final = "mcp"
+UNCOLLECTED_S: Final = 300.0
+"""How long a grant is kept if no call comes for it, as when the agent has forgotten its request."""
+PROGRESS_INTERVAL_S: Final = 5.0
+TICKETS_MAX: Final = 64
+_FIRST_ANSWER_S: Final = 1.0
+_POLL_S: Final = 0.2
+_PROVIDERS_MAX: Final = 20
+_TICKET_LABEL: Final = "mcp.ticket"
+
+
+@dataclass(slots=True)
+class _Ticket:
+    """One request. `callers` counts the calls that are waiting for it."""
+
+    id: int
+    options: Mapping[str, Any]
+    label: str = field(default_factory=lambda: os.urandom(8).hex())
+    task: asyncio.Task[Allocation] = field(init=False)
+    expiry: asyncio.Task[None] = field(init=False)
+    is_collected: bool = False
+    callers: int = 0
+
+    @property
+    def allocation(self) -> Allocation | None:
+        is_granted = self.task.done() and not (self.task.cancelled() or self.task.exception())
+        return self.task.result() if is_granted else None
+
+
+class Tools:
+    """The requests of one MCP client."""
+
+    def __init__(
+        self, manager: ResourceManager, *, agent_id: str = "", agent_type: str = "", lease_s: float
+    ) -> None:
+        self._manager = manager
+        self._agent_id = agent_id or f"{AGENT_TYPE}_{os.getpid()}"
+        self._agent_type = agent_type or ("" if agent_id else None)
+        self._lease_s = lease_s
+        self._tickets: dict[int, _Ticket] = {}
+        self._ids = itertools.count(1)
+
+    async def acquire(self, options: Mapping[str, Any], seconds: float, report: Report) -> Result:
+        """Queue a request and wait for it. A repeat resumes an equal one that was not collected."""
+        for ticket in self._tickets.values():
+            is_open = ticket.allocation is not None or not ticket.task.done()
+            if (
+                is_open
+                and ticket.options == options
+                and not (ticket.is_collected or ticket.callers)
+            ):
+                return await self.wait(ticket.id, seconds, report)
+        if len(self._tickets) >= TICKETS_MAX:
+            raise InvalidRequest("resources", f"{TICKETS_MAX} requests are open", "release some")
+        ticket = _Ticket(next(self._ids), options)
+        ticket.task = asyncio.create_task(self._request(ticket))
+        ticket.expiry = asyncio.create_task(self._expire(ticket))
+        self._tickets[ticket.id] = ticket
+        return await self.wait(ticket.id, seconds, report)
+
+    async def wait(self, ticket_id: int, seconds: float, report: Report) -> Result:
+        """Return the grant, or the request's place in the queue after `seconds`."""
+        ticket = self._find(ticket_id)
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        ticket.callers += 1
+        try:
+            step = min(_FIRST_ANSWER_S, max(seconds, _POLL_S))
+            while not (await asyncio.wait([ticket.task], timeout=step))[0]:
+                pending = await self._look_up(ticket)
+                waited = loop.time() - started_at
+                step = _POLL_S
+                if pending is None:  # It is on its way into the queue, or out of it.
+                    continue
+                if waited >= seconds:
+                    reasons = await self._explain(pending)
+                    advice = "call wait with this id to keep waiting, or release to give up"
+                    return {"id": ticket.id, **reasons, "next": advice}
+                await report(waited, f"id {ticket.id} is waiting at position {pending.position}")
+                step = min(PROGRESS_INTERVAL_S, seconds - waited)
+            return await self._collect(ticket)
+        finally:
+            ticket.callers -= 1
+
+    async def release(self, ticket_id: int) -> Result:
+        """Release a grant, or withdraw a pending request."""
+        ticket = self._find(ticket_id)
+        ticket.expiry.cancel()
+        lost = ticket.allocation and ticket.allocation.lost
+        await self._end(ticket)
+        warning = {"warning": f"it had been lost earlier: {lost}"} if lost else {}
+        return {"id": ticket_id, "state": "released", **warning}
+
+    async def explain(self, ticket_id: int) -> Result:
+        """Return why a request waits, or else its state."""
+        ticket = self._find(ticket_id)
+        pending = None if ticket.task.done() else await self._look_up(ticket)
+        return {"id": ticket.id, **(await self._explain(pending) if pending else _state(ticket))}
+
+    async def status(self) -> Result:
+        """Return the capacity that this machine's requests can use, and the client's tickets."""
+        hostname = os.uname().nodename
+        nodes = [
+            node
+            async for node in self._manager.client.fleet.list_all_nodes()
+            if node.provider or node.attributes.get(HOSTNAME_KEY) == hostname
+        ]
+        nodes.sort(key=lambda node: node.provider)
+        result: Result = {
+            "capacity": {node.node_id: _capacity(node) for node in nodes[:_PROVIDERS_MAX]},
+            "yours": [
+                {"id": each.id, "resources": each.options["resources"], **_state(each)}
+                for each in self._tickets.values()
+            ],
+        }
+        if len(nodes) > _PROVIDERS_MAX:
+            result["providers_omitted"] = len(nodes) - _PROVIDERS_MAX
+        if all(node.provider for node in nodes):
+            result["warning"] = str(unknown_host(hostname))
+        return result
+
+    async def close(self) -> None:
+        """Release everything."""
+        tickets = list(self._tickets.values())
+        for ticket in tickets:
+            ticket.expiry.cancel()
+        await asyncio.gather(*map(self._end, tickets))
+
+    def _find(self, ticket_id: int) -> _Ticket:
+        if ticket_id not in self._tickets:
+            known = ", ".join(map(str, self._tickets))
+            remedy = f"the open ids are {known}" if known else "call acquire for a new one"
+            raise InvalidRequest("id", f"{ticket_id} is unknown or has ended", remedy)
+        return self._tickets[ticket_id]
+
+    async def _request(self, ticket: _Ticket) -> Allocation:
+        if self._agent_type is None:
+            self._agent_type = await find_own_quota(self._manager.client, AGENT_TYPE)
+        allocation: Allocation = await self._manager.acquire(
+            agent_id=self._agent_id,
+            agent_type=self._agent_type,
+            local=True,
+            wait=True,
+            lease_ttl=self._lease_s,
+            terms=Terms(labels={_TICKET_LABEL: ticket.label}),
+            **ticket.options,
+        )
+        return allocation
+
+    async def _expire(self, ticket: _Ticket) -> None:
+        await asyncio.wait([ticket.task])
+        await asyncio.sleep(UNCOLLECTED_S)
+        if not ticket.is_collected:
+            await self._end(ticket)
+
+    async def _end(self, ticket: _Ticket) -> None:
+        self._tickets.pop(ticket.id, None)
+        ticket.task.cancel()
+        await asyncio.shield(_release(ticket))
+
+    async def _collect(self, ticket: _Ticket) -> Result:
+        if ticket.task.cancelled():
+            return {"id": ticket.id, "state": "released"}
+        if error := ticket.task.exception():
+            self._tickets.pop(ticket.id, None)
+            ticket.expiry.cancel()
+            raise error
+        allocation = ticket.task.result()
+        result = {"id": ticket.id, **_state(ticket)}
+        if not allocation.lost:
+            result["env"] = await self._variables(allocation)
+        ticket.is_collected = True
+        return result
+
+    async def _variables(self, allocation: Allocation) -> dict[str, str]:
+        variables = amount_variables(allocation)
+        if allocation.devices:
+            variables["CUDA_VISIBLE_DEVICES"] = allocation.cuda_visible_devices
+        if cores := allocation.allocated_resources.get("cpu"):
+            variables["OMP_NUM_THREADS"] = str(max(1, int(cores)))
+        suppliers = await supplier_variables(self._manager.client, allocation)
+        return variables | {
+            name: value
+            for name, value in suppliers.items()
+            if not (name.startswith(SUPPLIER) and value == allocation.node_id)
+        }
+
+    async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
+        request = allocator_pb2.ListRequest(
+            agent_id=self._agent_id, state=types_pb2.Allocation.STATE_WAITING
+        )
+        pending = [each async for each in self._manager.client.allocator.list_all(request)]
+        return next(
+            (each for each in pending if each.labels.get(_TICKET_LABEL) == ticket.label), None
+        )
+
+    async def _explain(self, pending: types_pb2.Allocation) -> Result:
+        result: Result = {"state": "waiting", "position": pending.position}
+        with suppress(RaftallocError):  # It may have just left the queue.
+            blockers = (await self._manager.explain(pending.request_id)).blockers
+            reasons = [each.message for each in blockers[:3]]
+            if kind := next((each.kind for each in blockers if each.kind), ""):
+                holders = await find_holders(self._manager.client, kind, agent_id=self._agent_id)
+                reasons.append(describe_holders(holders, kind, own=" of yours"))
+            result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
+        return result
+
+
+async def _release(ticket: _Ticket) -> None:
+    await asyncio.wait([ticket.task])
+    if ticket.allocation is not None:
+        await discard(ticket.allocation)
+
+
+def _state(ticket: _Ticket) -> Result:
+    allocation = ticket.allocation
+    if not ticket.task.done():
+        return {"state": "waiting"}
+    if allocation is None:
+        return {"state": "failed", "why": str(ticket.task.exception())}
+    if allocation.lost:
+        return {"state": "lost", "why": str(allocation.lost), "next": "stop using it"}
+    end = allocation.preempt_at or allocation.ends_at
+    return {"state": "granted", **({"ends_at": end.isoformat(timespec="seconds")} if end else {})}
+
+
+def _capacity(node: fleet_pb2.Node) -> Result:
+    """Describe the free and total amounts of a node or provider."""
+    is_ready = node.state == fleet_pb2.Node.STATE_READY
+    free = {
+        kind: max(0, total - node.used.get(kind, 0) - node.reserved.get(kind, 0)) if is_ready else 0
+        for kind, total in node.capacity.items()
+    }
+    result: Result = {
+        kind: {"free": _round(kind, free[kind]), "total": _round(kind, total)}
+        for kind, total in sorted(node.capacity.items())
+    }
+    sizes = card_sizes(node)
+    if node.devices:
+        result["cards"] = [
+            {
+                "model": card.model,
+                "free": _round(GPU, DEVICE_UNITS - device.used if is_ready else 0),
+                **({"memory_gb": float(sizes[number])} if sizes else {}),
+            }
+            for number, (card, device) in enumerate(
+                zip(list_cards(node), node.devices, strict=True)
+            )
+        ]
+    return result
+
+
+def _round(kind: str, units: int) -> float:
+    return round(to_whole_units(kind, units), 3)

@@ -1,0 +1,153 @@
+"""`raftalloc mcp`, called through the official SDK's client."""
+
+import asyncio
+import os
+import signal
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+from mcp import Client, MCPError, StdioServerParameters
+
+from raftalloc import ResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.integrations.mcp import tools
+from raftalloc.integrations.mcp.server import build_server
+from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
+
+pytestmark = pytest.mark.slow
+
+GPU = {"gpu": 1}
+
+
+@pytest.fixture(autouse=True)
+def _one_gpu(cards):  # noqa: F811
+    cards[:] = [Card("GPU-a")]
+
+
+@asynccontextmanager
+async def in_process(directory):
+    async with ResourceManager(data_dir=directory) as manager:
+        await manager.start_resource_tracking()
+        offered = tools.Tools(manager, lease_s=60)
+        async with Client(build_server(offered)) as client:
+            yield client, manager
+        await offered.close()
+
+
+async def call(client, name, **arguments):
+    result = await client.call_tool(name, arguments)
+    assert not result.is_error, result.content
+    return result.structured_content
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGTERM])
+def test_two_clients_share_a_gpu_in_turn_and_an_ended_server_frees_it(run, tmp_path, ending):
+    def connect(cluster, lease):
+        arguments = ["-m", "raftalloc.cli.main", "mcp", "--config", cluster.config.path]
+        return Client(
+            StdioServerParameters(
+                command=sys.executable, args=[*arguments, "--lease", lease], env=dict(os.environ)
+            )
+        )
+
+    async def scenario():
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as cluster:
+            cluster.start()
+            await cluster.wait_leader()
+            async with ResourceManager(cluster.config.path) as manager:
+                await manager.start_resource_tracking()
+                lease = "5s" if ending == signal.SIGKILL else "1h"
+                async with connect(cluster, "1h") as first, connect(cluster, lease) as second:
+                    await take_turns(manager, first, second)
+                assert (await manager.get_utilization_metrics()).active_allocations == 0
+
+    async def take_turns(manager, first, second):
+        held = await call(first, "acquire", resources=GPU)
+        assert held["env"]["CUDA_VISIBLE_DEVICES"] == "GPU-a"
+        waiting = await call(second, "acquire", resources=GPU, wait_seconds=0)
+        assert (waiting["state"], waiting["position"]) == ("waiting", 1)
+        (pending,) = await manager.list_queue()
+        await call(first, "release", id=held["id"])
+        assert (await call(second, "wait", id=waiting["id"]))["state"] == "granted"
+        os.kill(int(pending.agent_id.removeprefix("mcp_")), ending)
+        assert (await call(first, "acquire", resources=GPU))["state"] == "granted"
+
+    run(scenario(), 150)
+
+
+def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            held = await manager.acquire(gpu=1, agent_id="trainer")
+            reported = asyncio.Event()
+
+            async def on_progress(*_):
+                reported.set()
+
+            first = asyncio.create_task(
+                client.call_tool("acquire", {"resources": GPU}, progress_callback=on_progress)
+            )
+            await reported.wait()
+            (pending,) = await manager.list_queue()
+            first.cancel()
+            await asyncio.wait([first])
+            with pytest.raises(MCPError):
+                await client.call_tool("wait", {"id": 1}, read_timeout_seconds=0.1)
+            assert "trainer (1)" in (await call(client, "explain", id=1))["why"]
+            await held.release()
+            granted = await call(client, "acquire", resources=GPU)
+            assert granted["env"]["RAFTALLOC_ALLOCATION_ID"] == str(pending.request_id)
+
+    run(scenario())
+
+
+def test_grant_that_no_call_collects_is_released(run, tmp_path, monkeypatch):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            held = await manager.acquire(gpu=1, agent_id="trainer")
+            await call(client, "acquire", resources=GPU, wait_seconds=0)
+            await held.release()
+            assert await manager.acquire(gpu=1, agent_id="trainer", wait=True)
+
+    monkeypatch.setattr(tools, "UNCOLLECTED_S", 0)
+    run(scenario())
+
+
+def test_status_and_variables_name_what_is_free_and_granted(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            serial = {"serial": "X1"}
+            await manager.register_node("emu-0", {"emulator": 1}, provider=True, attributes=serial)
+            granted = await call(client, "acquire", resources={"emulator": 1, "gpu": "20Gi"})
+            assert granted["env"]["RAFTALLOC_SUPPLIER_EMULATOR"] == "emu-0"
+            assert granted["env"]["RAFTALLOC_ATTRIBUTE_EMULATOR_SERIAL"] == "X1"
+            machine, _ = (await call(client, "status"))["capacity"].values()
+            assert machine["gpu"] == {"free": 0.75, "total": 1}
+
+    run(scenario())
+
+
+def test_invalid_arguments_name_the_field(run, tmp_path):
+    cases = [
+        ("acquire", {}, "resources"),
+        ("acquire", {"resources": {}}, "resources"),
+        ("acquire", {"resources": {"cpu": "many"}}, "resources.cpu"),
+        ("acquire", {"resources": {"cpu": True}}, "resources.cpu"),
+        ("acquire", {"resources": {"gpus": 1}}, "resources.gpus"),
+        ("acquire", {"resources": GPU, "wait_seconds": -1}, "wait_seconds"),
+        ("acquire", {"resources": GPU, "duration": "soon"}, "duration"),
+        ("acquire", {"resources": GPU, "timeout": 1}, "timeout"),
+        ("release", {"id": 99}, "id"),
+    ]
+
+    async def scenario():
+        async with in_process(tmp_path) as (client, _):
+            assert len((await client.list_tools()).tools) <= 6
+            for name, arguments, field in cases:
+                result = await client.call_tool(name, arguments)
+                assert result.is_error
+                assert field in result.content[0].text
+
+    run(scenario())
