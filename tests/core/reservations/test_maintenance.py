@@ -227,6 +227,15 @@ def test_a_standing_reservation_serves_until_the_window_and_after_it():
     assert harness.submit(draw).status == GRANTED
 
 
+@pytest.mark.parametrize("how", [{"reservation_id": 1}, {}])
+def test_a_draw_that_the_window_would_cut_waits_until_after_it(how):
+    harness = one_node(reserve(cpu=8, start_ms=0, duration_ms=0, shared_with=("a",)), window())
+    harness.submit(allocate(cpu=4, duration_ms=2 * DAY, wait_ms=7 * DAY, **how))
+    harness.submit(allocate(cpu=4, duration_ms=HOUR, wait_ms=7 * DAY, **how))
+    harness.advance_to(END)
+    assert [at_ms for at_ms, _ in harness.timed_events(Granted)] == [1000, END]
+
+
 def test_only_a_later_window_can_be_booked_on_a_node_under_maintenance():
     harness = one_node(window())
     harness.advance_to(START)

@@ -11,7 +11,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.feasibility import request_options
 from raftalloc.core.state.queue.pending import PendingRequest
-from raftalloc.core.state.reservations.table import Group
+from raftalloc.core.state.reservations.table import Group, Reservation
 from raftalloc.core.state.root import State
 
 Option = tuple[int, Queued, Demand]
@@ -52,7 +52,28 @@ def sharing_options(state: State, queued: Queued) -> list[Option]:
 def ends_in_time(state: State, group: Group, queued: Queued) -> bool:
     """Return whether a request would end within the window. A duration of 0, for none, counts as instant."""
     first = group.first
-    return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= first.until_ms
+    maintenance = _next_maintenance(state, group)
+    until_ms = maintenance.event.start_ms if maintenance else first.until_ms
+    return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= until_ms
+
+
+def _next_maintenance(state: State, group: Group) -> Reservation | None:
+    """Return the maintenance window by which all of a group's nodes have been interrupted, if any."""
+    last = None
+    for reservation in group.by_id.values():
+        work.spend(2)
+        windows = [
+            window
+            for supplier in reservation.supplier_ids()
+            for window in state.reservations.maintenance_on(supplier)
+            if reservation.overlaps(window.event.start_ms, window.until_ms)
+        ]
+        if not windows:
+            return None
+        first = min(windows, key=lambda window: window.event.start_ms)
+        if last is None or first.event.start_ms > last.event.start_ms:
+            last = first
+    return last
 
 
 def find_later_window(state: State, group: Group, queued: Queued) -> tuple[int, int] | None:
@@ -72,7 +93,9 @@ def find_later_window(state: State, group: Group, queued: Queued) -> tuple[int, 
 
 
 def _later_windows(state: State, group: Group, template_id: int) -> Iterator[tuple[int, int]]:
-    """Yield the occurrences of a series after one group: those booked, then those too distant for that."""
+    """Yield the rest of a window after maintenance, then the later occurrences of its series."""
+    if maintenance := _next_maintenance(state, group):
+        yield maintenance.until_ms, group.first.until_ms
     template = state.templates.by_id.get(template_id)
     if template is None:
         return
