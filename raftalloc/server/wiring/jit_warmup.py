@@ -38,6 +38,7 @@ WAIT_SECONDS: Final = 5.0
 COMPILE_AFTER_COMMANDS: Final = 1_000
 """The number of batched commands that shows a use for the kernel."""
 _POLL_SECONDS: Final = 0.01
+_NOT_COMPILED: Final = "batches use the slow path until a load needs the fast path compiled"
 
 
 class KernelLoader:
@@ -62,7 +63,10 @@ class KernelLoader:
     def start(self) -> None:
         """Load the kernel if it is cached. Only a daemon calls this, at startup."""
         self._owns_process = True
-        self._run(self._load_cached)
+        if _may_be_cached(Path(self._source)):
+            self._run(self._load_cached)
+        else:
+            logger.info(_NOT_COMPILED)
 
     def observe(self, applied: AppliedEntry) -> None:
         """Count an entry's batched commands, and get the kernel once there have been enough."""
@@ -94,7 +98,7 @@ class KernelLoader:
             try:
                 step()
             except NotCompiled:
-                logger.info("batches use the slow path until a load needs the fast path compiled")
+                logger.info(_NOT_COMPILED)
             except Exception:
                 logger.exception("the fast path cannot be loaded; batches use the slow path")
             if self._owns_process:
@@ -177,9 +181,29 @@ def _locked(path: str) -> Iterator[None]:
                 fcntl.flock(file, fcntl.LOCK_UN)
 
 
+def _may_be_cached(source: Path) -> bool:
+    """Look for numba's index files without importing it, which costs a second and 100 MB.
+
+    A wrong answer is harmless: a load tries the cache again before it compiles.
+    """
+    index = f"{source.stem}.*.nbi"
+    chosen = os.environ.get("NUMBA_CACHE_DIR")
+    user_cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "numba")
+    with suppress(OSError):
+        if not chosen and any((source.parent / "__pycache__").glob(index)):
+            return True
+        roots = Path(chosen or user_cache), _private_cache_path()
+        return any(any(root.glob(f"{source.parent.name}_*/{index}")) for root in roots)
+    return True
+
+
+def _private_cache_path() -> Path:
+    return Path(tempfile.gettempdir(), f"raftalloc-kernel-{os.geteuid()}")
+
+
 def _private_cache_directory() -> str:
     """Return a directory that only this user can write. The cache holds code that will run."""
-    path = Path(tempfile.gettempdir(), f"raftalloc-kernel-{os.geteuid()}")
+    path = _private_cache_path()
     path.mkdir(mode=0o700, exist_ok=True)
     status = path.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o022:

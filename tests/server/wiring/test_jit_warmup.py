@@ -90,3 +90,8 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     run(settle(*loaders), 160)
     assert runs.read_text().split() == ["19"], "one compiler ran, at the lowest priority"
     assert loads == [True] * 3
+
+    restarted = build_loader(source, loads)
+    restarted.start()
+    run(settle(restarted), 160)
+    assert len(loads) == 4, "a later start finds the cache"
