@@ -285,6 +285,9 @@ class Workload:
 
     # Requests
 
+    def _uses_mixed_draws(self) -> bool:
+        return self.state.rules.ordinary_draws and self.uses("mixed draws", 0.2)
+
     def allocate(self) -> c.Allocate:
         count = self.pick(2, 3) if self.uses("arrays", 0.15) else 1
         gang = count > 1 and not self.uses("independent members", 0.4)
@@ -292,6 +295,10 @@ class Workload:
         demand, duration_ms, terms = self.demand(), self.period_or_zero(), self._terms(gang=gang)
         reservation_id = self.reservation_id() if self.uses("draws", 0.06) else 0
         name = self._reservation_name() if reservation_id else ""
+        if self._uses_mixed_draws() and (booked := sorted(self.state.reservations.by_id)):
+            booking = self.state.reservations.by_id[self.pick(*booked)].event
+            demand = tuple(sorted(dict(demand + booking.demand[-1:]).items()))
+            reservation_id, name = self.pick(0, booking.reservation_id), ""
         if duration_ms and not reservation_id and self.uses("delegations", 0.2):
             terms = replace(terms, budget=self._budget_token())
         if self.state.rules_version >= RULES_3:
@@ -422,6 +429,10 @@ class Workload:
         )
         if self.state.rules_version == 1:
             return booking
+        if self._uses_mixed_draws():
+            gpu = (("gpu", self.pick(1_000, 2_000)),)
+            demand = self.pick(gpu, gpu, booking.demand[:1])
+            booking = replace(booking, demand=demand, duration_ms=10 * booking.duration_ms)
         if "cpu" in dict(booking.demand) and self.uses("groups", 0.1):
             booking = replace(
                 booking, nodes=self.pick(2, c.ALL_NODES), demand=self.pick((), booking.demand)
