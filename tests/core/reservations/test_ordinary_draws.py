@@ -181,6 +181,22 @@ def test_sharer_takes_other_kinds_from_the_fleet():
     assert waits(harness) == [(0, 1), (0, 1)]
 
 
+def test_sharers_without_other_kinds_pass_one_that_cannot_get_them():
+    harness = standing()
+    harness.submit(allocate("b", memory=8), allocate(cpu=16))
+    harness.submit(allocate(cpu=16, memory=1, wait_ms=DAY), allocate(cpu=1, wait_ms=DAY))
+    harness.release(grants(harness)[0].allocation_id)
+    assert [dict(each.demand)["cpu"] for each in grants(harness)] == [16, 1]
+
+
+def test_smaller_draw_starts_behind_larger_ones_that_fail():
+    harness = standing()
+    held = harness.submit(allocate("b", memory=5), allocate("b", memory=3))
+    harness.submit(*(allocate(cpu=1, memory=each, wait_ms=DAY) for each in (4, 5, 3)))
+    harness.release(held.subject)
+    assert [dict(each.demand)["memory"] for each in grants(harness)] == [3]
+
+
 def test_rules_4_share_only_if_every_kind_is_reserved():
     outcome = standing(rules=RULES_4).submit(allocate(cpu=4, memory=4))
     assert code_of(outcome) == rejections.NO_CAPACITY

@@ -72,7 +72,9 @@ def _add_fleet_part(state: State, group: Group, queued: Queued) -> DrawPlan | Re
         return rejection
     plan = fleet_parts.plan_mixed(state, group, queued, count, count)
     assert plan is not None, "the reserved kinds were checked but do not fit"
-    return plan
+    if isinstance(plan, DrawPlan):
+        return plan
+    return fleet_parts.explain_blocked(state, group, queued, plan)
 
 
 # Waiting draws
@@ -120,6 +122,15 @@ def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: R
         state, group, reserved_request, demand, reserved_request.count, if_undrawn=True
     )
     return len(ids) == reserved_request.count
+
+
+def lacks_reserved_kinds(state: State, group: Group, queued: Queued) -> bool:
+    """Return `needs_more_capacity` of a waiting draw, without placing its unreserved kinds."""
+    members = next_members(queued)
+    if queued.needs_fleet:
+        members, _ = split_request(state, largest_amounts(group), members)
+    plan = plan_draw(state, members)
+    return isinstance(plan, Rejection) and needs_more_capacity(state, group, queued, plan)
 
 
 def has_claim(state: State, queued: Queued) -> bool:
@@ -173,8 +184,7 @@ def named_draw_ahead(state: State, group: Group, queued: Queued) -> int:
             break
         _, request_id = head_rank
         ahead = state.queue.requests[request_id].queued
-        plan = plan_draw(state, next_members(ahead))
-        if isinstance(plan, Rejection) and needs_more_capacity(state, group, ahead, plan):
+        if lacks_reserved_kinds(state, group, ahead):
             return request_id
         if keeps_from(state, group, state.queue.requests[request_id], queued):
             return request_id

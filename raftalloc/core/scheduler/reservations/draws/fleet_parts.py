@@ -101,10 +101,9 @@ def choices_within_quota(state: State, queued: Queued) -> Iterator[Choice]:
 def can_start(state: State, queued: Queued) -> bool:
     """Return whether the fleet has what a pending request needs of it, for a draw or otherwise."""
     for group, option in _drawable(state, queued):
-        if part := _build_waiting_part(state, group, option):
-            placed = _place(state, group, queued, part)
-            if not isinstance(placed, Rejection) or find_fallback(state, group, option):
-                return True
+        part = _build_waiting_part(state, group, option)
+        if part and (_place(state, group, queued, part) or find_fallback(state, group, option)):
+            return True
     if queued.reservation_id:
         return False
     return not isinstance(try_start(state, queued, compile_pending(state, queued)), Blocked)
@@ -307,10 +306,10 @@ def find_fallback(state: State, group: Group, queued: Queued) -> tuple[Queued, P
 
 def plan_mixed(
     state: State, group: Group, queued: Queued, fewest: int, most: int
-) -> DrawPlan | Rejection | None:
+) -> DrawPlan | FleetPart | None:
     """Plan between `fewest` and `most` members of a draw with unreserved kinds, to start together now.
 
-    Return None if the reserved kinds do not suffice. A rejection is about the unreserved ones.
+    Return None if the reserved kinds do not suffice. Return the fleet part if that is blocked.
     """
     reserved_request, rest = split_request(state, largest_amounts(group), queued)
     assert rest is not None, "the draw has no unreserved kinds"
@@ -328,8 +327,8 @@ def plan_mixed(
             most = len(ids)
         part = _starting_together(part, fewest, most)
         placements = _place(state, group, queued, part)
-        if isinstance(placements, Rejection):
-            return placements
+        if not placements:
+            return part
         if not part.node_limits:
             return DrawPlan(reserved, ids[: len(placements)], placements)
         by_row = {row: each for (row, _), each in zip(part.node_limits, room, strict=True)}
@@ -348,27 +347,28 @@ def _starting_together(part: FleetPart, fewest: int, most: int) -> FleetPart:
     return replace(part, count=most, gang=most > 1, terms=terms)
 
 
-def _place(
-    state: State, group: Group, queued: Queued, part: FleetPart
-) -> list[Placement] | Rejection:
-    """Place a fleet part now, around the plans that rank ahead of `queued`."""
+def _place(state: State, group: Group, queued: Queued, part: FleetPart) -> list[Placement]:
+    """Place a fleet part now, around the plans that rank ahead of `queued`. Return nothing if it is blocked."""
     demand = _compile(state, part)
-    rejections = []
     for run in _runs(state, group, part):
         result = try_start(state, run, demand, ranked_as=queued)
         if isinstance(result, Blocked):
-            rejections.append(_explain_blocked(state, run, demand, result))
-        elif burst := next(exceeded_limits(state, run, demand, len(result)), None):
-            # Nothing could end a draw's burst.
-            rejections.append(checks.to_rejection(state, burst))
-        else:
+            continue
+        # Nothing could end a draw's burst.
+        if next(exceeded_limits(state, run, demand, len(result)), None) is None:
             return result
-    return rejections[0]
+    return []
 
 
-def _explain_blocked(state: State, part: FleetPart, demand: Demand, blocked: Blocked) -> Rejection:
-    if held := check_held(state, part, demand):
+def explain_blocked(state: State, group: Group, queued: Queued, part: FleetPart) -> Rejection:
+    """Return why `plan_mixed` could not place a fleet part."""
+    demand = _compile(state, part)
+    run = next(_runs(state, group, part))
+    result = try_start(state, run, demand, ranked_as=queued)
+    if not isinstance(result, Blocked):
+        return checks.to_rejection(state, next(exceeded_limits(state, run, demand, len(result))))
+    if held := check_held(state, run, demand):
         return held
-    if blocked.reason != CAPACITY or not part.node_limits:
-        return build_rejection(state, demand, blocked)
-    return capacity_rejection(state, demand, blocked.members, eligible_nodes(state, demand))
+    if result.reason != CAPACITY or not part.node_limits:
+        return build_rejection(state, demand, result)
+    return capacity_rejection(state, demand, result.members, eligible_nodes(state, demand))

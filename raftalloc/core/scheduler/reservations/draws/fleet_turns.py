@@ -1,7 +1,7 @@
 """Give the waiting draws that have unreserved kinds their turns in the admission pass.
 
 Nothing records what blocks such a draw. It is tried in every pass while its reserved kinds may fit, and the
-fast path is off meanwhile.
+fast path is off meanwhile. A draw is not tried if a smaller one ahead of it has just failed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from collections.abc import Generator
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.events import Event
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.events import Event, Queued
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.scheduler.reservations.draws import named_draws, sharing, windows
 from raftalloc.core.scheduler.reservations.draws.sharing_order import WaitingSharers
 from raftalloc.core.state.reservations.table import Group
@@ -24,6 +26,7 @@ class FleetTurns:
     def __init__(self, state: State) -> None:
         self._state = state
         self.groups_by_slot: dict[int, list[Group]] = {}
+        self._failed: dict[tuple[Group, int], list[Queued]] = {}  # By group and bucket family.
         if state.rules.ordinary_draws and state.queue.buckets.draws:
             self._add_named()
         if state.rules.ordinary_draws and state.reservations.shared:
@@ -31,7 +34,16 @@ class FleetTurns:
 
     @property
     def slots(self) -> list[int]:
-        return list(self.groups_by_slot)
+        """The buckets whose unreserved kinds may be free."""
+        slots_by_group: dict[Group, list[int]] = {}
+        for slot, groups in work.counted(self.groups_by_slot.items(), 1):
+            for group in groups:
+                slots_by_group.setdefault(group, []).append(slot)
+        return [
+            slot
+            for group, slots in slots_by_group.items()
+            for slot in _may_have_room(self._state, group, np.array(slots)).tolist()
+        ]
 
     def _add_named(self) -> None:
         state = self._state
@@ -59,8 +71,47 @@ class FleetTurns:
             pending = windows.first_for_window(state, group, slot)
             if pending is None or group.first.until_ms <= state.now_ms:
                 continue
-            if pending.queued.reservation_id:
-                return (yield from named_draws.start_pending(state, pending))
-            if started := (yield from sharing.start_pending(state, group, pending)):
+            queued = pending.queued
+            failed = self._failed.setdefault((group, state.queue.buckets.family.item(slot)), [])
+            has_plan = queued.request_id in state.planned_starts.by_id
+            if not has_plan and any(_covers(queued, each) for each in work.counted(failed, 1)):
+                continue
+            if queued.reservation_id:
+                started = yield from named_draws.start_pending(state, pending)
+            else:
+                started = yield from sharing.start_pending(state, group, pending)
+            if started:
                 return started
+            failed.append(queued)
         return 0
+
+
+def _covers(queued: Queued, other: Queued) -> bool:
+    """Return whether a request needs at least as much as another of its family, for at least as long."""
+    amounts = dict(queued.demand)
+    return (
+        (queued.count, queued.agent_id) == (other.count, other.agent_id)
+        and (queued.duration_ms == other.duration_ms or 0 < other.duration_ms < queued.duration_ms)
+        and amounts.keys() == dict(other.demand).keys()
+        and all(amount <= amounts[kind] for kind, amount in other.demand)
+    )
+
+
+def _may_have_room(state: State, group: Group, slots: Column) -> Column:
+    """Return the buckets whose unreserved amounts are each free on some row that they could use."""
+    buckets, fleet, names = state.queue.buckets, state.fleet, state.kinds.names
+    work.spend(60 + len(group.by_id) + len(fleet.is_node) // 20 + len(slots) // 4)
+    needs = buckets.needs(slots, list(range(len(names))))
+    is_reserved = np.array([kind in group.amounts.reserved for kind in names])
+    is_on_node = np.array([state.kinds.scope(kind) == NODE for kind in names])
+    is_near = ~fleet.is_node
+    node_ids = (each.event.node_id for each in group.by_id.values())
+    is_near[[fleet.row(node_id) for node_id in node_ids if node_id]] = True
+    free = fleet.matrix.free[:, : len(names)]
+    # A named draw is not tied to the reserved nodes, because of its fallback.
+    is_tied = needs[:, is_reserved & is_on_node].any(axis=1) & (buckets.needs_fleet[slots] == 0)
+    most_free = np.where(
+        is_tied[:, None], free[is_near].max(axis=0, initial=0), free.max(axis=0, initial=0)
+    )
+    fits = ((needs <= most_free) | is_reserved).all(axis=1)
+    return slots[fits | (buckets.has_alternatives[slots] > 0)]

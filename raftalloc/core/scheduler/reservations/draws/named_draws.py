@@ -41,6 +41,7 @@ from raftalloc.core.scheduler.reservations.draws import (
 )
 from raftalloc.core.scheduler.reservations.draws.draw_plans import next_members, rank
 from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
+from raftalloc.core.state.queue.buckets import DRAW
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.reservations.table import Group
@@ -94,6 +95,8 @@ def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection 
 def start_pending(state: State, pending: PendingRequest) -> Generator[Event, None, int]:
     """Grant the next start of a waiting draw that `needs_fleet`. Return the members started."""
     queued = pending.queued
+    if not fleet_parts.can_start(state, queued):  # This saves building a rejection.
+        return 0
     members = next_members(queued)
     waited_ms = state.now_ms - pending.queued_ms
     rejection = yield from _start(state, queued, members, pending.started, waited_ms)
@@ -216,6 +219,8 @@ def serve_reservations(state: State) -> Iterator[Event]:
 def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]:
     """Grant a group's waiting draws in order, until `most` have started. Return the count."""
     queue = state.queue
+    if queue.buckets.needs_fleet[queue.buckets.status == DRAW].all():
+        return 0
     granted = 0
     passed: list[PendingRequest] = []
     # The first request of each queue bucket, as `(-priority class, request ID)`.
@@ -226,15 +231,18 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
         pending = queue.requests[request_id]
         queued = pending.queued
         bucket = queue.buckets.at(pending.slot)
+        if queued.needs_fleet:
+            if draw_plans.lacks_reserved_kinds(state, group, queued):
+                break
+            passed.append(pending)
+            continue
         plan = _plan_among_sharers(state, next_members(queued))
         if isinstance(plan, Rejection) and draw_plans.needs_more_capacity(
             state, group, queued, plan
         ):
             break  # The remaining capacity is kept for this draw.
-        if (
-            isinstance(plan, Rejection)
-            or queued.needs_fleet
-            or any(draw_plans.keeps_from(state, group, ahead, queued) for ahead in passed)
+        if isinstance(plan, Rejection) or any(
+            draw_plans.keeps_from(state, group, ahead, queued) for ahead in passed
         ):
             passed.append(pending)  # It waits for something else, so other buckets may pass.
             continue

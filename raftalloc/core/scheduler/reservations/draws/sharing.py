@@ -180,6 +180,7 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
         if not waiting.may_fit(group):
             continue
         turns = Turns(state, group, waiting)
+        has_passed_mixed = False
         while group.amounts.may_fit(waiting.smallest(group)) and (pending := turns.first()):
             if granted >= ADMITTED_MAX:
                 return  # `has_sharing_changed` stays set, so a later call continues.
@@ -188,7 +189,16 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
             # An array gets one member per turn, because each draw changes the shares.
             reserved_only = [each for each in options if not _is_mixed(state, group, each[1])]
             draw = _plan(state, group, reserved_only, queued.count if queued.gang else 1)
-            if draw is None or named_draw_ahead(state, group, queued):
+            if draw is None and _lacks_only_fleet(state, group, queued):
+                # It takes a search to learn whether it keeps capacity, so wait until that matters.
+                has_passed_mixed = True
+                turns.skip(keeps_capacity=False)
+                continue
+            if (
+                draw is None
+                or named_draw_ahead(state, group, queued)
+                or (has_passed_mixed and _sharer_request_ahead(state, group, waiting, queued))
+            ):
                 turns.skip(keeps_capacity=_keeps_capacity(state, group, pending))
                 continue
             yield from _grant_pending(state, pending, draw)
@@ -315,19 +325,24 @@ def _reserved_part(state: State, group: Group, option: Queued) -> Queued | None:
 def _keeps_capacity(
     state: State, group: Group, pending: PendingRequest, later: Queued | None = None
 ) -> bool:
-    """Return whether a waiting request keeps a group's capacity, from all others or from a `later` one.
+    """Return whether a waiting request keeps a group's capacity from others, such as `later`.
 
-    One that could never fit must not hold up the others. Nor must one whose unreserved kinds are not
-    in sight.
+    One that could never fit must not hold up the others. One that waits only for unreserved kinds keeps
+    just what `later` would take from it, and only if those kinds are in sight.
     """
     queued = pending.queued
+    lacks_only_fleet = _lacks_only_fleet(state, group, queued)
+    if lacks_only_fleet and not (later and leaves_too_little(state, group, queued, later)):
+        return False
     if not _fits_if_undrawn(state, group, sharing_options(state, queued)):
         return False
-    reserved, _ = split_request(state, largest_amounts(group), queued)
-    if not (_is_mixed(state, group, queued) and group.amounts.may_fit(reserved.demand)):
-        return True
-    is_contested = later is None or leaves_too_little(state, group, queued, later)
-    return is_contested and expects_fleet_kinds(state, pending)
+    return not lacks_only_fleet or expects_fleet_kinds(state, pending)
+
+
+def _lacks_only_fleet(state: State, group: Group, queued: Queued) -> bool:
+    """Return whether a waiting request has unreserved kinds, and its reserved ones may fit now."""
+    reserved = (pair for pair in queued.demand if pair[0] in group.amounts.reserved)
+    return _is_mixed(state, group, queued) and group.amounts.may_fit(reserved)
 
 
 def _sharer_request_ahead(

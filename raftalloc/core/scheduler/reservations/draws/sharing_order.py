@@ -90,11 +90,12 @@ class WaitingSharers:
         return [pair for pair in self._smallest if pair[0] in group.amounts.reserved]
 
     def may_fit(self, group: Group) -> bool:
-        """Return False if what remains of a group is too little for any sharer's request."""
+        """Return False if what remains of a group is too little for the whole of any sharer's request."""
         work.spend(2)
         if not group.amounts.may_fit(self.smallest(group)):
             return False
-        return len(self.within(group, group.amounts.most_remaining())) > 0
+        fits = self._fits(group.amounts.most_remaining()).all(axis=1)
+        return len(self._select(group, fits)) > 0
 
     def within(self, group: Group, amounts: dict[str, int]) -> Column:
         """Return the buckets of a group's sharers that may draw no more than `amounts`."""
