@@ -27,7 +27,12 @@ def count_before_draw(state: State, run: Run) -> int:
         group = reservations.groups[group_id]
         most = group.amounts.most_remaining()
         room = np.array([most.get(kind, 0) for kind in state.kinds.names])
-        fits = np.logical_and.reduceat(inputs.amounts <= room[inputs.kinds], inputs.starts[:-1])
+        is_reserved = np.array([kind in most for kind in state.kinds.names])[inputs.kinds]
+        is_covered = inputs.amounts <= room[inputs.kinds]
+        if state.rules.ordinary_draws:
+            is_covered |= ~is_reserved  # The fleet supplies the other kinds.
+        fits = np.logical_and.reduceat(is_covered, inputs.starts[:-1])
+        fits &= np.logical_or.reduceat(is_reserved, inputs.starts[:-1])
         ends_in_time = inputs.duration_ms <= group.first.until_ms - state.now_ms
         may_draw |= fits & ends_in_time & np.isin(inputs.quotas, quotas)
     return int(np.flatnonzero(~run.is_release)[may_draw].min(initial=len(run.is_release)))

@@ -181,6 +181,12 @@ def test_sharer_takes_other_kinds_from_the_fleet():
     assert waits(harness) == [(0, 1), (0, 1)]
 
 
+def test_sharer_draws_although_the_fleet_has_room():
+    harness = Harness(GPU_NODE, node("n2", ("A",) * 4, cpu=8), reserve(shared_with=("a",), **GPUS))
+    harness.submit(allocate(cpu=1, gpu=1000))
+    assert waits(harness) == [(0, 1)]
+
+
 def test_sharers_without_other_kinds_pass_one_that_cannot_get_them():
     harness = standing()
     harness.submit(allocate("b", memory=8), allocate(cpu=16))
@@ -217,6 +223,7 @@ def test_sharer_resizes_both_parts():
 
     assert resize(cpu=16, memory=8).status == DONE
     assert code_of(resize(cpu=16, memory=9)) == rejections.NO_CAPACITY
+    assert code_of(resize(memory=1)) == rejections.RESERVATION_EXHAUSTED
     assert resize(cpu=1, memory=1).status == DONE
     assert harness.submit(allocate("b", memory=7)).status == GRANTED
 
