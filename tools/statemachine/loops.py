@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from raftalloc.core.machine import SETTLED
 from raftalloc.core.model import events as e
-from raftalloc.core.model.commands import Entry
+from raftalloc.core.model.commands import CancelReservation, Entry
 from raftalloc.core.model.node_assignments import ReplaceVictims
 from raftalloc.core.model.quota_spec import QuotaOverrun, QuotaPassed
 
@@ -65,7 +65,7 @@ class LoopDetector:
 
 
 def _is_requested_preemption(entry: Entry, record: e.EventRecord) -> bool:
-    """Return whether an event follows from a caller's request for other victims."""
+    """Return whether an event follows from a request for other victims, or to end a reservation."""
     if record.cause == SETTLED:
         return False
-    return isinstance(entry.envelopes[record.cause].command, ReplaceVictims)
+    return isinstance(entry.envelopes[record.cause].command, ReplaceVictims | CancelReservation)

@@ -114,4 +114,5 @@ def _may_have_room(state: State, group: Group, slots: Column) -> Column:
         is_tied[:, None], free[is_near].max(axis=0, initial=0), free.max(axis=0, initial=0)
     )
     fits = ((needs <= most_free) | is_reserved).all(axis=1)
-    return slots[fits | (buckets.has_alternatives[slots] > 0)]
+    fitting: Column = slots[fits | (buckets.has_alternatives[slots] > 0)]
+    return fitting

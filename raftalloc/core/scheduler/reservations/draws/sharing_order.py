@@ -94,7 +94,7 @@ class WaitingSharers:
         work.spend(2)
         if not group.amounts.may_fit(self.smallest(group)):
             return False
-        fits = self._fits(group.amounts.most_remaining()).all(axis=1)
+        fits = np.logical_and.reduce(self._fits(group.amounts.most_remaining()), axis=1)
         return len(self._select(group, fits)) > 0
 
     def within(self, group: Group, amounts: dict[str, int]) -> Column:
