@@ -28,7 +28,7 @@ from bisect import bisect_left
 from collections import Counter
 from copy import copy
 from dataclasses import dataclass, replace
-from functools import cache, cached_property, partial
+from functools import cache, partial
 
 import numpy as np
 
@@ -132,7 +132,7 @@ class Planner:
 
     def assuming(self, bookings: BookingColumns) -> Planner:
         """Return a planner that counts these bookings against capacity. Negative ones free it."""
-        planner = self._copy()
+        planner = copy(self)
         planner._assumed = bookings
         return planner
 
@@ -142,18 +142,13 @@ class Planner:
         if priority not in self._plans_by_priority:
             lower = replace(self._command, priority=priority)
             self._plans_by_priority[priority] = PlansAhead(self._state, lower, self._owner_id)
-        planner = self._copy()
+        planner = copy(self)
         planner._plans_ahead = self._plans_by_priority[priority]
         return planner
 
     def without_preemption(self) -> Planner:
-        planner = self._copy()
-        planner.evictable = self.evictable[:0]
-        return planner
-
-    def _copy(self) -> Planner:
         planner = copy(self)
-        vars(planner).pop("_by_model", None)  # Those would not have the copy's changes.
+        planner.evictable = self.evictable[:0]
         return planner
 
     def end_ms(self, start_ms: int) -> int:
@@ -173,7 +168,7 @@ class Planner:
             return next((other for other in others if isinstance(other, Plan)), plan)
         return plan
 
-    @cached_property
+    @property
     def _by_model(self) -> list[Planner]:
         """A planner for each choice of GPU models."""
         command = self._command
@@ -329,7 +324,7 @@ class Planner:
         """Say so if a window would fit but for the waiting requests of a higher priority."""
         if rejection.code != rejections.NO_CAPACITY or not self._plans_ahead.has_backlog:
             return rejection
-        alone = self._copy()
+        alone = copy(self)
         alone._plans_ahead = PlansAhead(
             self._state, self._command, self._owner_id, with_backlog=False
         )
@@ -402,7 +397,7 @@ class Planner:
 
     def place_apart(self, capacity: FreeCapacity, count: int, taken: list[int]) -> list[Slot]:
         """Place up to `count` slots on other nodes than the fleet rows `taken`."""
-        planner = self._copy()
+        planner = copy(self)
         planner._node_count = count
         planner._eligible = self._eligible.copy()
         planner._eligible[[row for row in taken if row >= 0]] = False
