@@ -117,6 +117,8 @@ class Supervisor:
 
     def _seconds_left(self) -> float:
         """Return the time until the allocation's known end, which an extension or a reservation can move."""
+        if self._is_riding_out and self._allocation.end_imposed and not self._allocation.preempt_at:
+            return math.inf  # Such an end needs a notice first, and may be lifted.
         ends_at = self._allocation.ends_at
         if ends_at is None or self._granted_at is None:
             return math.inf

@@ -21,6 +21,7 @@ class SavedRequest:
     `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
     chosen. From rules version 2, a gang member also records its gang's request ID and size. From
     version 5, a draw records the end that its duration gives, which a change of its window cannot pass.
+    A named draw that runs on other nodes records that too, and the group ID of the window that it follows.
     """
 
     gpu_models: tuple[str, ...] = ()
@@ -30,6 +31,7 @@ class SavedRequest:
     gang_id: int = 0
     gang_size: int = 0
     end_ms: int = 0
+    window_id: int = 0
 
     @property
     def gang_min(self) -> int:

@@ -35,6 +35,7 @@ from numpy.typing import NDArray
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import (
@@ -174,6 +175,8 @@ def build_profile(
     if ended is not None:
         ends[np.isin(rows, ended)] = 0  # Released before the first time.
     changes = releases_of(state, rows, ends)
+    if victims and state.rules.ordinary_draws and state.allocations.by_reservation:
+        changes = join_changes(changes, *_preempted_draws(state, rows))
     if state.reservations.by_id and len(times):
         bookings = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
         changes = join_changes(changes, booking_changes(bookings))
@@ -192,6 +195,22 @@ def build_profile(
     changes_by_step = changes._replace(rows=times.searchsorted(changes.times))
     changes_by_step.add_to(free, device_free)
     return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
+
+
+def _preempted_draws(state: State, rows: Column) -> Iterator[Changes]:
+    """Yield the changes that move the return of a victim's unreserved kinds from its end to its deadline."""
+    columns = state.allocations.table.columns
+    get = state.allocations.get
+    is_victim = (columns["shared_draw"][rows] != 0) & (columns["preempt_ms"][rows] > 0)
+    for row in rows[is_victim & (columns["replaces"][rows] == 0)].tolist():
+        reservation = state.reservations.by_id[get(row, "reservation_id")]
+        end_ms = min(get(row, "ends_ms") or FOREVER_MS, reservation.until_ms)
+        deadline_ms = min(get(row, "preempt_ms"), end_ms)
+        freed = releases_of(state, np.array([row]), np.array([deadline_ms]))
+        kinds = np.where(freed.slots < 0, GPU_COLUMN, freed.slots)
+        freed = freed.select(np.isin(kinds, [kind for kind, _, _ in state.unreserved_parts(row)]))
+        yield freed
+        yield freed._replace(times=np.full_like(freed.times, end_ms), amounts=-freed.amounts)
 
 
 def build_booked_profile(state: State, row: int) -> Profile:

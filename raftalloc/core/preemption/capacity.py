@@ -28,7 +28,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import GANG_ANY, GANG_STRICT_PACK, GANG_STRICT_SPREAD
-from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.quantities import GPU, GPU_COLUMN
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.filters import feasible_nodes
@@ -36,7 +36,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import members_per_node, place_gang
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import build_profile
-from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.preemption.eligibility import column, freed_parts
 from raftalloc.core.preemption.holdings import Holdings, add_device_units
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.matrix import score_rows
@@ -335,7 +335,7 @@ class CapacityTrial:
         for victim in on_row:
             if victim in self._notified:
                 _release_on_row(
-                    state, victim, state.supplied_parts(victim), row, timeline[1:], sign=-1
+                    state, victim, freed_parts(state, victim), row, timeline[1:], sign=-1
                 )
         self._timelines[row] = timeline
         self._take_minimum(row)
@@ -365,7 +365,8 @@ def _release_on_row(
 ) -> None:
     """Free what a victim holds on one row at each point of a timeline (`sign` +1), or undo that (-1)."""
     get = state.allocations.get
-    devices = state.allocations.devices(victim) if row == get(victim, "node") else ()
+    frees_gpus = any(kind == GPU_COLUMN for kind, _, _ in parts)
+    devices = state.allocations.devices(victim) if frees_gpus and row == get(victim, "node") else ()
     for at_ms, free, device_free in timeline:
         if at_ms and 0 < get(victim, "ends_ms") <= at_ms:
             continue  # It would have ended by then anyway.
@@ -391,6 +392,13 @@ def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:
     """Free the capacity of many allocation rows at once."""
     if not len(rows):
         return
+    is_draw = column(state, "reservation_id")[rows] != 0
+    for row in work.counted(rows[is_draw].tolist(), 15):
+        parts = freed_parts(state, row)
+        for supplier in dict.fromkeys(supplier for _, _, supplier in parts):
+            now = [(0, capacity.free[supplier], capacity.device_free[supplier])]
+            _release_on_row(state, row, parts, supplier, now, sign=+1)
+    rows = rows[~is_draw]
     # A migration's replacement shares provider capacity with its original, so free only what it
     # holds alone. `charged_rows` then leaves it out of the bulk update.
     replacements = rows[column(state, "replaces")[rows] != 0]

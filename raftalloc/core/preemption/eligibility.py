@@ -26,7 +26,7 @@ from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
 from raftalloc.core.quota.model_usage import charged_columns
-from raftalloc.core.state.allocations.table import ColumnName
+from raftalloc.core.state.allocations.table import ColumnName, Part
 from raftalloc.core.state.root import State
 
 _EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")
@@ -108,6 +108,38 @@ def is_candidate(state: State, *, any_age: bool = False) -> Mask:
         )
         mask[halves] = is_old_enough and not is_exempt
     return mask
+
+
+def is_request_candidate(state: State, *, any_age: bool = False) -> Mask:
+    """Select `is_candidate`, and the unnamed draws that also hold kinds from the fleet.
+
+    Sharing a reservation does not protect those kinds. Such a victim frees only them (`freed_parts`).
+    """
+    mask = is_candidate(state, any_age=any_age)
+    allocations = state.allocations
+    for reservation_id, draws in work.counted(allocations.by_reservation.items(), 1):
+        reservation = state.reservations.by_id[reservation_id]
+        if not (reservation.unreserved and reservation.event.shared_with):
+            continue
+        work.spend(50 + len(draws) // 10)
+        rows = np.fromiter(draws, np.int64)
+        is_allowed = column(state, "shared_draw")[rows] != 0
+        for name in ("preempt_ms", "protected", "replacement", "replaces"):
+            is_allowed &= allocations.table.columns[name][rows] == 0
+        if not any_age:
+            min_run_ms = state.queue.settings.min_run_ms
+            is_allowed &= column(state, "granted_ms")[rows] <= state.now_ms - min_run_ms
+        owners, kinds, *_ = allocations.all_parts(rows[is_allowed])
+        reserved = [state.kinds.column(kind) for kind in reservation.remaining]
+        mask[owners[np.isin(kinds, reserved, invert=True)]] = True
+    return mask
+
+
+def freed_parts(state: State, row: int) -> list[Part]:
+    """Return what a victim frees for others. A draw returns the rest to its reservation."""
+    if state.allocations.get(row, "reservation_id"):
+        return state.unreserved_parts(row)
+    return state.supplied_parts(row)
 
 
 def with_other_half(state: State, row: int) -> list[int]:

@@ -33,9 +33,8 @@ def review(state: State) -> Iterator[Event]:
     if len(rows):
         for row, limit in _find_limits(state, rows).items():
             yield from _follow(state, row, limit)
-    state.reservations.changed_window = (
-        None  # It is derived, so it may be cleared outside `evolve`.
-    )
+    # It is derived, so it may be cleared outside `evolve`.
+    state.reservations.changed_window = None
 
 
 def has_reservation_notice(state: State, row: int) -> bool:
@@ -97,8 +96,7 @@ def own_end_ms(state: State, row: int) -> int:
 def _ceiling_ms(state: State, row: int, limits: dict[int, Limit]) -> int:
     """Return the latest end that an allocation may get, reservations in its way aside."""
     get = state.allocations.get
-    # Only a shared draw whose window was shortened has an end of its own.
-    ceiling_ms = own_end_ms(state, row)
+    ceiling_ms = state.latest_end_ms(row)
     if reservation := state.reservations.by_id.get(get(row, "reservation_id")):
         may_outlive = get(row, "shared_draw") and get(row, "ends_ms") >= reservation.until_ms
         ceiling_ms = ceiling_ms if may_outlive else min(ceiling_ms, reservation.until_ms)

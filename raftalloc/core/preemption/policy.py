@@ -46,7 +46,7 @@ from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
-from raftalloc.core.quota.model_usage import Parts, charged_parts
+from raftalloc.core.quota.model_usage import Parts, unreserved_charges
 from raftalloc.core.state.quotas.shares import SharePath, compare_share_paths
 from raftalloc.core.state.root import State
 
@@ -244,7 +244,7 @@ class VictimPolicy:
         parts = []
         for victim in victims:
             if not self._state.is_uncharged(victim):
-                parts += charged_parts(self._state, victim)
+                parts += unreserved_charges(self._state, victim)
         return parts
 
     def release(self, victim: int, parts: Parts, sign: int) -> None:

@@ -51,7 +51,7 @@ from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.preemption.ranking import NodeRanking
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.preemption.victims import EXACT_MAX, Cost, VictimSearch, needs_all
-from raftalloc.core.quota.model_usage import charged_parts
+from raftalloc.core.quota.model_usage import unreserved_charges
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared per member. More members or claims lower it, to bound the work."""
@@ -348,7 +348,7 @@ class Selection:
     def _holds_any(self, row: int, kinds: Kinds) -> bool:
         if ALLOCATION_COUNT in kinds:  # Any victim lowers the number of allocations.
             return True
-        return any(kind in kinds for kind, _ in charged_parts(self._state, row))
+        return any(kind in kinds for kind, _ in unreserved_charges(self._state, row))
 
     def _try_add(
         self, row: int, still_short: Kinds, initially_short: Kinds, node: int

@@ -17,11 +17,11 @@ from functools import cache, partial
 from raftalloc.core import work
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
-from raftalloc.core.preemption.eligibility import Gang, Gangs, grade, with_other_half
+from raftalloc.core.preemption.eligibility import Gang, Gangs, freed_parts, grade, with_other_half
 from raftalloc.core.preemption.headroom import QuotaTrial
 from raftalloc.core.preemption.labels import LabelTrial
 from raftalloc.core.preemption.policy import VictimPolicy
-from raftalloc.core.quota.model_usage import charged_parts
+from raftalloc.core.quota.model_usage import unreserved_charges
 from raftalloc.core.state.root import State
 
 EXACT_PRUNING_MAX = 1_024
@@ -62,8 +62,8 @@ class Trial:
         self.counts: Counter[int] = Counter()
         self._policy = policy
         # The `(kind, amount, supplier)` entries that an allocation row holds.
-        self._parts = cache(state.supplied_parts)
-        self._charged_parts = cache(partial(charged_parts, state))
+        self._parts = cache(partial(freed_parts, state))
+        self._charged_parts = cache(partial(unreserved_charges, state))
         # The number of victims in each gang. The count under None, for all others, is never read.
         self._losses: Counter[Gang | None] = Counter()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from raftalloc.core import work
 from raftalloc.core.model import rejections
@@ -27,6 +27,19 @@ from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTAS_MAX
 from raftalloc.core.state.root import State
+
+
+@dataclass(frozen=True, slots=True)
+class Fallback(Queued):
+    """A request that named a reservation, as an ordinary one for other nodes. It is never stored.
+
+    Attributes:
+        window_id: The ID of the reservation's group, whose end the allocation follows.
+        own_end_ms: The end that the request's own duration gives, or 0.
+    """
+
+    window_id: int = 0
+    own_end_ms: int = 0
 
 
 def check_agent_type(state: State, agent_type: str) -> Rejection | None:
@@ -94,6 +107,8 @@ def build_grant(
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
     if queued.reservation_id and queued.duration_ms and state.rules.flexible_bookings:
         saved = replace(saved, end_ms=end_time_ms(state, queued))
+    if isinstance(queued, Fallback):
+        saved = replace(saved, end_ms=queued.own_end_ms, window_id=queued.window_id)
     suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
     if placement.node >= 0:
         node_id = state.fleet.ids[placement.node]

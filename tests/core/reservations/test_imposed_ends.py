@@ -1,5 +1,7 @@
 """Work ends for a reservation only if that needs its place, and then with notice."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftalloc.core.model.commands import (
@@ -233,6 +235,34 @@ def test_unnamed_draw_outlives_a_cancellation(window_ms, duration_ms):
     harness = Harness(N1, shared(window_ms, cpu=8), allocate(cpu=1, duration_ms=duration_ms))
     harness.submit(CancelReservation(1))
     assert end_of(harness, 2) == (duration_ms and 1000 + duration_ms)
+
+
+@pytest.mark.parametrize(("left_ms", "count"), [(GRACE + 1, 1), (GRACE, 0)])
+def test_unnamed_draw_is_granted_only_with_time_for_a_notice(left_ms, count):
+    harness = Harness(N1, shared(cpu=8), quota("a", cpu=1))
+    harness.advance_to(END - left_ms)
+    harness.submit(allocate(cpu=2))
+    harness.advance(DAY)
+    assert [at_ms for at_ms, _ in notices(harness)] == [END - GRACE] * count
+    assert len(harness.events(Granted)) == count
+
+
+def test_end_is_no_longer_imposed_once_it_reaches_the_duration():
+    booking = shared(cpu=8, name="r")
+    harness = Harness(N1, booking)
+    draw = harness.submit(allocate(cpu=1, duration_ms=2 * HOUR)).subject
+    harness.submit(replace(booking, duration_ms=HOUR))
+    assert views.allocation(harness.state, draw).end_imposed
+    harness.submit(booking)
+    assert end_of(harness, draw) == 1000 + 2 * HOUR
+    assert not views.allocation(harness.state, draw).end_imposed
+
+
+def test_leases_expire_alike_in_a_batch_while_a_review_is_due():
+    harness = Harness(node("n1", cpu=64), book(cpu=64), allocate(cpu=1))
+    harness.submit(*[allocate(cpu=1, lease_ttl_ms=START - GRACE)] * 40)
+    harness.apply(START - GRACE + 1000, [Tick()])
+    assert harness.values(Preempting, "allocation_id") == [2]
 
 
 def test_named_draw_ends_with_its_reservation():

@@ -14,12 +14,16 @@ from raftalloc.core.model.commands import (
     Renew,
     Resize,
     SetQueue,
+    SwitchRules,
 )
 from raftalloc.core.model.events import Ended, Granted, Preempting, Promised
+from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, MUST_WAIT, QUEUED
 from raftalloc.core.model.reservation_templates import ExtendSeries
-from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.views import allocation
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 
@@ -162,6 +166,143 @@ def test_named_draw_runs_elsewhere_if_the_reserved_node_is_full():
     harness.submit(training(duration_ms=0, **NAMED))
     (grant,) = grants(harness)
     assert (grant.node_id, grant.reservation_id, grant.ends_ms) == ("n2", 0, 8 * HOUR + 1000)
+
+
+def running_elsewhere(*obstacles):
+    """Return a named draw that runs on another node, with its reservation and its ID."""
+    booking = reserve(name="gpus", **GPUS)
+    harness = Harness(GPU_NODE, booking, low(count=8), node("n2", ("A",) * 4, cpu=8))
+    if obstacles:
+        harness.submit(*obstacles)
+    return harness, booking, harness.submit(training(duration_ms=0, reservation="gpus")).subject
+
+
+@pytest.mark.parametrize("duration_ms", [HOUR, DAY])
+def test_draw_on_another_node_follows_a_changed_window(duration_ms):
+    harness, booking, draw = running_elsewhere()
+    harness.submit(replace(booking, duration_ms=duration_ms))
+    assert allocation(harness.state, draw).ends_ms == 1000 + duration_ms
+
+
+def test_draw_on_another_node_ends_with_a_cancelled_window():
+    harness, _, draw = running_elsewhere()
+    harness.submit(CancelReservation(1))
+    assert harness.values(Ended, "allocation_id") == [draw]
+
+
+def test_draw_on_another_node_ends_with_the_window_if_its_imposed_end_is_lifted():
+    harness, _, draw = running_elsewhere(reserve("b", start_ms=HOUR, duration_ms=HOUR, cpu=8))
+    assert allocation(harness.state, draw).ends_ms == HOUR
+    harness.submit(CancelReservation(draw - 1))
+    assert allocation(harness.state, draw).ends_ms == 8 * HOUR + 1000
+    assert not allocation(harness.state, draw).end_imposed
+
+
+def test_gang_that_cannot_spread_on_one_reserved_node_is_rejected():
+    harness = Harness(
+        GPU_NODE, provider("p", api_quota=4), reserve(start_ms=0, duration_ms=DAY, cpu=8)
+    )
+    spread = PlacementSpec(gang_layout=GANG_STRICT_SPREAD)
+    gang = allocate(cpu=1, api_quota=1, count=2, gang=True, terms=spread, **NAMED)
+    assert code_of(harness.submit(gang)) == rejections.RESERVATION_EXHAUSTED
+    assert harness.submit(replace(gang, wait_ms=HOUR)).status == QUEUED
+
+
+def with_low_sharer(**naming):
+    own = reserve(start_ms=0, duration_ms=0, gpu=4000, shared_with=("a", "low"))
+    later = reserve("b", start_ms=10 * MINUTE, duration_ms=HOUR, cpu=1)
+    return Harness(GPU_NODE, PREEMPTION, own, later, low(gpu=1000, cpu=7, **naming))
+
+
+@pytest.mark.parametrize(
+    ("agent", "settings"), [("a", {"gpu": 2000}), ("a", {"gpu": 2000, **NAMED}), ("other", {})]
+)
+def test_unnamed_draw_is_preempted_for_its_unreserved_kinds(agent, settings):
+    harness = with_low_sharer()
+    harness.submit(allocate(agent, cpu=4, priority=CRITICAL, wait_ms=DAY, **settings))
+    harness.advance(MINUTE)
+    assert [each.waited_ms for each in grants(harness, agent)] == [GRACE]
+
+
+def test_unnamed_draw_is_not_preempted_for_what_returns_to_its_reservation():
+    harness = with_low_sharer()
+    harness.submit(allocate("other", gpu=1000, cpu=4, priority=CRITICAL, wait_ms=DAY))
+    assert not harness.events(Preempting)
+
+
+def test_named_draw_is_not_preempted():
+    harness = with_low_sharer(**NAMED)
+    harness.submit(training(gpu=2000))
+    assert not harness.events(Preempting)
+
+
+def test_waiting_draw_starts_when_its_reservation_gains_a_kind():
+    booking = reserve(name="gpus", **GPUS)
+    harness = Harness(GPU_NODE, booking)
+    first = harness.submit(allocate("first", gpu=4000, reservation="gpus"))
+    harness.submit(training(reservation="gpus"))
+    harness.submit(replace(booking, demand=vector({"gpu": 4000, "cpu": 4})))
+    harness.release(first.subject)
+    assert len(grants(harness)) == 1
+
+
+def test_waiting_draw_preempts_when_its_reservation_loses_a_kind():
+    booking = reserve(name="gpus", start_ms=HOUR, duration_ms=8 * HOUR, gpu=4000, cpu=4)
+    harness = Harness(GPU_NODE, PREEMPTION, booking, training(reservation="gpus"))
+    harness.submit(replace(booking, demand=vector({"gpu": 4000})), low(count=8))
+    harness.advance(2 * HOUR)
+    assert len(grants(harness)) == 1
+
+
+def test_draw_queued_under_rules_4_preempts_once_they_are_raised():
+    harness = with_backlog(PREEMPTION, reserve(**GPUS), rules=RULES_4)
+    harness.submit(training(**NAMED))
+    harness.submit(SwitchRules(RULES_5))
+    harness.advance(MINUTE)
+    assert waits(harness) == [(GRACE, 1)]
+
+
+def test_unnamed_draw_without_a_duration_does_not_pass_a_plan_after_the_window():
+    window = reserve(start_ms=0, duration_ms=HOUR, gpu=4000, shared_with=("low",))
+    harness = Harness(GPU_NODE, window, low(cpu=4, duration_ms=2 * HOUR))
+    harness.submit(allocate(cpu=8, priority=HIGH, duration_ms=HOUR, wait_ms=DAY))
+    harness.submit(low(gpu=1000, wait_ms=DAY))
+    harness.advance(3 * HOUR)
+    assert waits(harness) == [(2 * HOUR, 0)]
+
+
+def test_bookings_have_only_the_live_draws():
+    own = reserve(start_ms=0, duration_ms=0, gpu=4000, shared_with=("a",))
+    harness = Harness(GPU_NODE, own)
+    harness.submit(*(allocate(gpu=500, cpu=1, duration_ms=each * HOUR) for each in (1, 2, 2, 3)))
+    harness.release(2, 3)
+    booked = harness.state.reservations.bookings.during(0, 0)
+    cores = booked.where(booked.slot == harness.state.kinds.column("cpu"))
+    assert sorted(zip(cores.end_ms // HOUR, cores.amount, strict=True)) == [(2, 1), (3, 1)]
+
+
+@pytest.mark.parametrize(
+    ("naming", "queue", "wait_ms"),
+    [
+        (NAMED, SetQueue(), 20 * MINUTE),
+        (NAMED, PREEMPTION, GRACE),
+        ({}, PREEMPTION, SEARCH_INTERVAL_MS + GRACE),
+    ],
+)
+def test_draw_behind_one_that_is_too_long_gets_plans_and_victims(naming, queue, wait_ms):
+    series = reserve(
+        start_ms=0, duration_ms=2 * HOUR, cron="0 0 * * *", gpu=4000, shared_with=("a",)
+    )
+    harness = Harness(GPU_NODE, queue, series, ExtendSeries(1, (DAY, 2 * DAY)))
+    harness.advance_to(DAY + HOUR)
+    harness.submit(*(low(duration_ms=5 * MINUTE * (1 + each)) for each in range(8)))
+    if not naming:  # Unnamed, the long one would otherwise be planned for the end of the window.
+        harness.submit(reserve("b", start_ms=DAY + 2 * HOUR, duration_ms=20 * HOUR, gpu=4000))
+    harness.submit(low(count=20, duration_ms=40 * MINUTE, wait_ms=DAY))
+    for minutes in (90, 10):
+        harness.submit(training(duration_ms=minutes * MINUTE, wait_ms=3 * DAY, **naming))
+    harness.advance(30 * MINUTE)
+    assert [each.waited_ms for each in grants(harness)] == [wait_ms]
 
 
 # Standing reservations

@@ -101,7 +101,7 @@ class JobOptions:
         str | None,
         typer.Option(
             metavar="DURATION",
-            help="Send SIGTERM this long before --duration or a reservation ends the allocation.",
+            help="Send SIGTERM this long before the end of --duration or of the named --reservation.",
         ),
     ] = None
     preempted_exit_code: Annotated[

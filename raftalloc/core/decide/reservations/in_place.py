@@ -19,6 +19,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.decide import renewal
+from raftalloc.core.decide.reservations.fallbacks import fallback_ids
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import ALL_NODES, Reserve
 from raftalloc.core.model.events import Event, Renewed, ReservationChanged
@@ -297,6 +298,18 @@ def move_draw_ends(state: State, reservation: Reservation, old_end_ms: int) -> I
             new_ms = min(own_end_ms(state, row), reservation.until_ms)
             if new_ms > ends_ms and not _is_refused(state, row, ends_ms, new_ms):
                 yield _build_end(state, row, new_ms)
+
+
+def move_fallback_ends(state: State, reservation: Reservation, old_end_ms: int) -> Iterator[Event]:
+    """Make the named draws on other nodes follow a changed window, if their nodes and quotas allow."""
+    for allocation_id in work.counted(fallback_ids(state, reservation), 20):
+        row = state.allocations.row(allocation_id)
+        ends_ms = state.allocations.get(row, "ends_ms") or FOREVER_MS
+        new_ms = state.latest_end_ms(row)
+        is_cut = new_ms == reservation.until_ms < ends_ms <= old_end_ms
+        is_longer = ends_ms == old_end_ms < new_ms < FOREVER_MS
+        if is_cut or (is_longer and not _is_refused(state, row, ends_ms, new_ms)):
+            yield _build_end(state, row, new_ms)
 
 
 def _is_refused(state: State, row: int, ends_ms: int, new_ms: int) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Generator
 from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
 from raftalloc.core.decide.reservations import guarantees, maintenance, moving_aside, shared_draws
+from raftalloc.core.decide.reservations.fallbacks import fallback_ids
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
@@ -309,6 +310,8 @@ def cancel_reservation(state: State, command: CancelReservation, origin: Origin)
     if owner.principal != origin.principal:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
     for group in groups:
+        for allocation_id in fallback_ids(state, group[0]):
+            yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
         yield from end_group(state, group, CANCELLED)
     # A series, or a template that is not booked yet.
     if reservation_id in state.templates.by_id:

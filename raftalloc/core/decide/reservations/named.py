@@ -107,6 +107,8 @@ def _change_in_place(
         yield changed
         reservation = state.reservations.by_id[changed.reservation_id]
         yield from in_place.move_draw_ends(state, reservation, old_end_ms)
+    group_now = state.reservations.groups[first.group_id]
+    yield from in_place.move_fallback_ends(state, group_now.first, old_end_ms)
     # All nodes of a reservation have the same agent.
     same_agent = replace(
         command, agent_id=first.event.agent_id, workflow_id=first.event.workflow_id

@@ -214,7 +214,14 @@ class AllocationTable:
         self.timed_count += (ends_ms > 0) - (self.get(row, "ends_ms") > 0)
         self.set(row, "ends_ms", ends_ms)
         if not ends_ms and row in self.imposed:
-            self.set(row, "end_imposed", 0)
+            self.set_imposed(row, is_imposed=False)
+
+    def set_imposed(self, row: int, *, is_imposed: bool) -> None:
+        """Change whether a live allocation's end is imposed."""
+        self.set(row, "end_imposed", is_imposed)
+        if is_imposed:
+            self.imposed[row] = None
+        else:
             del self.imposed[row]
 
     def mark_imposed(self, rows: Column, *, is_imposed: bool) -> None:

@@ -83,12 +83,20 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         queued.agent_id if per_agent else "",
         queued.workflow_id if per_workflow else "",
         # The right to draw from a reservation depends on the principal.
-        (queued.reservation_id, queued.principal, queued.needs_fleet)
+        (queued.reservation_id, queued.principal, _length_class(queued))
         if queued.reservation_id
         else (),
         # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
     )
+
+
+def _length_class(queued: Queued) -> int:
+    """Separate the draws that need the fleet from the others, and by powers of two of their duration.
+
+    Only a head gets a plan, and a long one may be waiting for a later window.
+    """
+    return 1 + queued.duration_ms.bit_length() if queued.needs_fleet else 0
 
 
 @dataclass(slots=True)

@@ -103,8 +103,8 @@ def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
 class Bookings:
     """The bookings of all upcoming and open reservations.
 
-    Each booking is an entry: an index into every array of `columns`. `_entries` lists those of each
-    reservation, and `_unused` the zeroed ones. Three results are cached:
+    Each booking is an entry: an index into every array of `columns`. `_entries` has those of each
+    reservation by row, slot and end, and `_unused` the zeroed ones. Three results are cached:
 
     - `_starts`, for `starts`, until any change.
     - `_quota_steps`, for `quota_peak`, until any change: a step function and its running maximum, by
@@ -118,7 +118,7 @@ class Bookings:
         self._table = np.zeros((len(Booking._fields), 0), np.int64)
         self.columns = BookingColumns(*self._table)
         self._unused: list[int] = []
-        self._entries: dict[int, list[int]] = {}
+        self._entries: dict[int, dict[tuple[int, int, int], int]] = {}
         self._quota_steps: dict[tuple[int, int], tuple[Steps, Column]] = {}
         self._quota_peaks: Column | None = None
         self._changed_quotas: dict[int, None] = {}
@@ -130,7 +130,7 @@ class Bookings:
 
     def replace(self, reservation_id: int, bookings: Sequence[Booking]) -> None:
         """Replace a reservation's bookings, in amortized constant time."""
-        old_entries = self._entries.pop(reservation_id, [])
+        old_entries = list(self._entries.pop(reservation_id, {}).values())
         if (
             any(booking.row == -1 for booking in bookings)
             or (self.columns.row[old_entries] == -1).any()
@@ -142,16 +142,29 @@ class Bookings:
         )
         self._changed_quotas.update(dict.fromkeys(affected_quotas))
         for entry in old_entries:
-            self._table[:, entry] = 0
-            self._unused.append(entry)
+            self._free(entry)
         for booking in bookings:
-            if not self._unused:
-                self._grow()
-            entry = self._unused.pop()
-            self._table[:, entry] = booking
-            self._entries.setdefault(reservation_id, []).append(entry)
+            self.add(booking)
         self._quota_steps.clear()
         self._starts = None
+
+    def add(self, booking: Booking) -> None:
+        """Add an amount, which may be negative. Only for an open reservation does this keep the caches valid."""
+        entries = self._entries.setdefault(booking.reservation_id, {})
+        key = booking.row, booking.slot, booking.end_ms
+        if key in entries:
+            self.columns.amount[entries[key]] += booking.amount
+            if not self.columns.amount[entries[key]]:
+                self._free(entries.pop(key))
+            return
+        if not self._unused:
+            self._grow()
+        entries[key] = self._unused.pop()
+        self._table[:, entries[key]] = booking
+
+    def _free(self, entry: int) -> None:
+        self._table[:, entry] = 0
+        self._unused.append(entry)
 
     def _grow(self) -> None:
         size = self._table.shape[1]
@@ -170,7 +183,7 @@ class Bookings:
         return BookingColumns(*self._table.take(entries, axis=1))
 
     def entries_of(self, reservation_id: int) -> list[int]:
-        return self._entries.get(reservation_id, [])
+        return list(self._entries.get(reservation_id, {}).values())
 
     def on_row(self, row: int, from_ms: int = 0, until_ms: int = FOREVER_MS) -> BookingColumns:
         """Return a fleet row's bookings that are open or overlap `[from_ms, until_ms)`."""

@@ -65,13 +65,19 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
 
 
 def _add_fleet_part(state: State, group: Group, queued: Queued) -> DrawPlan | Rejection:
-    """Plan a draw with unreserved kinds, whose reserved kinds are known to fit."""
+    """Plan a draw with unreserved kinds, whose reserved amounts are known to remain."""
     count = queued.count
     whole = compile_pending(state, queued)
     if rejection := from_reservation.check_draw_quota(state, group.first, queued, whole, count):
         return rejection
     plan = fleet_parts.plan_mixed(state, group, queued, count, count)
-    assert plan is not None, "the reserved kinds were checked but do not fit"
+    if plan is None:  # The check of a single node ignores gang layouts and topology rules.
+        reserved, _ = split_request(state, largest_amounts(group), replace(queued, count=1))
+        demand = compile_pending(state, reserved)
+        possible = len(from_reservation.assign_members(state, group, reserved, demand, count))
+        numbers = ("members", count), ("members_possible", possible)
+        subject = str(queued.reservation_id)
+        return Rejection(rejections.RESERVATION_EXHAUSTED, "count", subject, numbers)
     if isinstance(plan, DrawPlan):
         return plan
     return fleet_parts.explain_blocked(state, group, queued, plan)

@@ -8,7 +8,7 @@ For example, a request for 4 GPUs and 4 CPUs names a reservation of the 4 GPUs o
 request for 4 CPUs on `n1`.
 
 Naming a reservation must not delay a request, although another node may have room before `n1`. So
-such a request has a second option, its *fallback*: an ordinary allocation that ends with the window.
+such a request has a second option, its *fallback*: an ordinary allocation that follows the window's end.
 A request that names none has its own options for that.
 """
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
@@ -33,13 +33,14 @@ from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
     compile_pending,
+    end_time_ms,
     exceeded_limits,
     known_choices,
     quota_blocker,
     required_members,
     try_start,
 )
-from raftalloc.core.scheduler.grants import check_agent_type
+from raftalloc.core.scheduler.grants import Fallback, check_agent_type
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.draws import from_reservation, windows
@@ -69,11 +70,13 @@ class FleetPart(Queued):
         requester: The request's own agent type, which selects its pools.
         node_limits: As in `Demand`. Empty if the reserved kinds do not determine the node.
         is_throttleable: Whether it avoids throttled nodes. A reserved node is used regardless.
+        may_outlive: Whether the request did not name the reservation, and so need not end with it.
     """
 
     requester: str = ""
     node_limits: tuple[tuple[int, int], ...] = ()
     is_throttleable: bool = False
+    may_outlive: bool = False
 
 
 def start_choices(state: State, queued: Queued) -> Iterator[Choice]:
@@ -226,8 +229,7 @@ def _build_part(
             (state.fleet.row(group.by_id[reservation_id].event.node_id), count)
             for reservation_id, count in room.items()
         )
-    values = {field.name: getattr(rest, field.name) for field in fields(Queued)}
-    values |= {
+    values = _fields_of(rest) | {
         "agent_type": group.first.event.agent_type,
         "reservation_id": group.first.group_id,
         "terms": terms,
@@ -238,7 +240,12 @@ def _build_part(
         requester=rest.agent_type,
         node_limits=node_limits,
         is_throttleable=is_throttleable,
+        may_outlive=not rest.reservation_id,
     )
+
+
+def _fields_of(queued: Queued) -> dict[str, Any]:
+    return {field.name: getattr(queued, field.name) for field in fields(Queued)}
 
 
 def _compile(state: State, part: FleetPart) -> Demand:
@@ -252,10 +259,14 @@ def _choices_of(state: State, part: FleetPart) -> list[Choice]:
 
 
 def _runs(state: State, group: Group, request: AnyRequest) -> Iterator[AnyRequest]:
-    """Yield a request that ends with the window, and then one that another reservation may end sooner."""
+    """Yield a request that ends with the window, and then one that another reservation may end sooner.
+
+    One that may outlive the window is placed as it is, like any request.
+    """
     end_ms = group.first.event.end_ms
     left_ms = end_ms - state.now_ms
-    if not end_ms or 0 < request.duration_ms <= left_ms:
+    may_outlive = isinstance(request, FleetPart) and request.may_outlive
+    if may_outlive or not end_ms or 0 < request.duration_ms <= left_ms:
         yield request
         return
     yield replace(request, duration_ms=left_ms)
@@ -276,7 +287,9 @@ def _fallback_runs(state: State, group: Group, queued: Queued) -> Iterator[Queue
     if queued.gpu_models and booking.gpu_models and not models:
         return
     fallback = replace(
-        queued,
+        Fallback(**_fields_of(queued)),
+        window_id=group.first.group_id,
+        own_end_ms=end_time_ms(state, queued),
         reservation_id=0,
         needs_fleet=False,
         gpu_models=tuple(models) or queued.gpu_models or booking.gpu_models,
@@ -352,12 +365,19 @@ def _place(state: State, group: Group, queued: Queued, part: FleetPart) -> list[
     demand = _compile(state, part)
     for run in _runs(state, group, part):
         result = try_start(state, run, demand, ranked_as=queued)
-        if isinstance(result, Blocked):
-            continue
-        # Nothing could end a draw's burst.
-        if next(exceeded_limits(state, run, demand, len(result)), None) is None:
+        if not (isinstance(result, Blocked) or _check_burst(state, run, demand, result)):
             return result
     return []
+
+
+def _check_burst(
+    state: State, run: FleetPart, demand: Demand, placements: list[Placement]
+) -> Rejection | None:
+    """Reject placements that need a burst above a limit, because nothing could end a draw's burst."""
+    if end_ms := placements[0].end_ms:
+        run = replace(run, duration_ms=end_ms - state.now_ms)
+    shortfall = next(exceeded_limits(state, run, demand, len(placements)), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def explain_blocked(state: State, group: Group, queued: Queued, part: FleetPart) -> Rejection:
@@ -366,7 +386,9 @@ def explain_blocked(state: State, group: Group, queued: Queued, part: FleetPart)
     run = next(_runs(state, group, part))
     result = try_start(state, run, demand, ranked_as=queued)
     if not isinstance(result, Blocked):
-        return checks.to_rejection(state, next(exceeded_limits(state, run, demand, len(result))))
+        burst = _check_burst(state, run, demand, result)
+        assert burst is not None, "`_place` has refused the same placements"
+        return burst
     if held := check_held(state, run, demand):
         return held
     if result.reason != CAPACITY or not part.node_limits:

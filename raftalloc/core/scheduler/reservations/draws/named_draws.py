@@ -25,7 +25,6 @@ from raftalloc.core.model.events import (
     ReservationDefined,
     Withdrawn,
 )
-from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, NUMBER_MAX, Rejection
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.scheduler.admission import ADMITTED_MAX, start_members
@@ -73,18 +72,7 @@ def _plan_among_sharers(state: State, queued: Queued) -> DrawPlan | Rejection:
 
 def mark_fleet_need(state: State, queued: Queued) -> Queued:
     """Set `needs_fleet` on a new request if it has kinds that its reservation lacks."""
-    booking = state.find_reservation(queued.reservation_id)
-    if booking is None or not state.rules.ordinary_draws:
-        return queued
-    reserved = dict(booking.demand)
-    if group := state.reservations.find_group(queued.reservation_id):
-        reserved = dict(unreserved.largest_amounts(group))
-    # A template for whole nodes has no amounts until it is booked.
-    is_missing = [
-        kind not in reserved if reserved else state.kinds.scope(kind) != NODE
-        for kind, _ in queued.demand
-    ]
-    return replace(queued, needs_fleet=True) if any(is_missing) else queued
+    return replace(queued, needs_fleet=True) if unreserved.needs_fleet(state, queued) else queued
 
 
 def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection | None]:

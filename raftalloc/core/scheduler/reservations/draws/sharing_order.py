@@ -7,7 +7,7 @@ sharing.
 
 A reservation group is shared as one.
 
-Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
+Draws are never preempted for reserved kinds, so shares even out as draws end. To let them, a request that does not fit
 yet keeps the freed capacity, which *excludes* the requests of those that hold more: they may not
 draw even if they fit. Once it is overdue, it excludes every request that ranks behind it.
 

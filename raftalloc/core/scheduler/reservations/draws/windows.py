@@ -50,11 +50,17 @@ def sharing_options(state: State, queued: Queued) -> list[Option]:
 
 
 def ends_in_time(state: State, group: Group, queued: Queued) -> bool:
-    """Return whether a request would end within the window. A duration of 0, for none, counts as instant."""
+    """Return whether a request would end within the window.
+
+    One without a duration counts as instant. If it may outlive the window, it needs time for a notice.
+    """
+    duration_ms = queued.duration_ms
+    if state.rules.revocable_ends and not (duration_ms or queued.reservation_id):
+        duration_ms = state.queue.settings.grace_ms + 1
     first = group.first
     maintenance = _next_maintenance(state, group)
     until_ms = maintenance.event.start_ms if maintenance else first.until_ms
-    return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= until_ms
+    return max(state.now_ms, first.event.start_ms) + duration_ms <= until_ms
 
 
 def _next_maintenance(state: State, group: Group) -> Reservation | None:
