@@ -123,14 +123,18 @@ class AllocationMixin(ManagerBase):
             The decorator. A call of the decorated function can raise the errors of `acquire`.
         """
         arguments: dict[str, Any] = {"agent_id": agent_id, **options}
-        build_message(resources, arguments)  # Report a mistake where the function is defined.
+        # This reports a mistake where the function is defined.
+        message = build_message(resources, arguments)
         for name in ("idempotency_key", "on_notice"):
             if arguments.get(name):
                 raise InvalidRequest(
                     name, "applies to a single allocation", "use `acquire` inside the function"
                 )
         acquire = partial(self.acquire, resources, **arguments)
-        return Requirement(acquire, lambda: self._connect().thread)
+        kinds = frozenset(message.resources)
+        return Requirement(
+            acquire, lambda: self._connect().thread, kinds, waits=bool(message.wait_ms)
+        )
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:
         """Allocate resources, waiting in the queue for up to `request.wait`.

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.nesting import enter_block
-from raftalloc.errors import InvalidRequest
-from raftalloc.manager.lazy_results import Hold, extend_hold
+from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.manager.lazy_results import Hold, LazyResults, running_loop_holds
 
 if TYPE_CHECKING:
     from raftalloc.client.rpc.loop_thread import LoopThread
@@ -21,6 +21,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # All functions that one of these decorators returns share a code object.
 _CONTEXT_MANAGER: Final = cast("Any", contextmanager)(iter).__code__
 _ASYNC_CONTEXT_MANAGER: Final = cast("Any", asynccontextmanager)(aiter).__code__
+_SHORTAGES: Final = ("NO_CAPACITY", "QUOTA_EXCEEDED", "RESERVATION_EXHAUSTED")
 
 
 class Requirement:
@@ -28,9 +29,14 @@ class Requirement:
 
     def __init__(
         self,
-        acquire: Callable[[], Coroutine[Any, Any, Allocation]],
+        acquire: Callable[..., Coroutine[Any, Any, Allocation]],
         get_thread: Callable[[], LoopThread],
+        kinds: frozenset[str],
+        *,
+        waits: bool,
     ) -> None:
+        self._kinds = kinds
+        self._waits = waits
         self._acquire = acquire
         self._get_thread = get_thread
 
@@ -39,8 +45,15 @@ class Requirement:
         return Hold(await allocation.__aenter__(), self._get_thread())
 
     def _hold_blocking(self) -> Hold:
+        """Acquire. The hold is empty if a wait would block the loop that the holder needs."""
         thread = self._get_thread()
-        allocation = thread.block_on(self._acquire(), discard)
+        options = {"wait": 0} if self._waits and running_loop_holds(self._kinds) else {}
+        try:
+            allocation = thread.block_on(self._acquire(**options), discard)
+        except Rejected as error:
+            if options and error.code in _SHORTAGES:
+                return Hold(None, thread)
+            raise
         enter_block(allocation._trackers)
         return Hold(allocation, thread)
 
@@ -52,23 +65,29 @@ class Requirement:
                 "use `acquire` in a `with` block around the loop that reads it",
             )
 
+        results = LazyResults(
+            getattr(function, "__qualname__", "a function"), self._hold, self._kinds
+        )
+
         @contextmanager
         def enter_blocking(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            with self._hold_blocking(), function(*args, **kwargs) as value:
-                yield value
+            with self._hold_blocking().transfer() as hold:
+                results.check(hold)
+                with function(*args, **kwargs) as value:
+                    yield value
 
         @asynccontextmanager
         async def enter_async(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            async with await self._hold(), function(*args, **kwargs) as value:
+            async with await results.acquire(), function(*args, **kwargs) as value:
                 yield value
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             async with await self._hold() as hold:
-                return extend_hold(await function(*args, **kwargs), hold)
+                return results.extend(await function(*args, **kwargs), hold)
 
         def call_blocking(*args: Any, **kwargs: Any) -> Any:
             with self._hold_blocking() as hold:
-                result = extend_hold(function(*args, **kwargs), hold)
+                result = results.extend(function(*args, **kwargs), hold)
             if inspect.iscoroutine(result):
                 result.close()
                 raise InvalidRequest(

@@ -2,8 +2,9 @@
 
 import asyncio
 import io
+import pickle
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 
 import pytest
 
@@ -104,7 +105,84 @@ def test_future_holds_until_it_is_done(manager, requires, held):
     assert manager.acquire(browser=1, agent_id="b", wait=60)
 
 
-def test_result_with_other_uses_is_returned_unchanged(requires, held):
+def test_result_with_other_uses_is_returned_unchanged(requires, held, caplog):
     file = io.StringIO()
     assert requires(lambda: file)() is file
+    assert held() == 0
+    assert "returns a StringIO, and holds nothing" in caplog.text
+
+
+def test_context_manager_with_a_start_method_holds_for_its_block(requires, held, caplog):
+    class BrowserContextManager(Page):
+        def start(self):
+            pass
+
+    function = requires(lambda: BrowserContextManager())
+    with function():
+        assert held() == 1
+    assert not caplog.text
+    function().start()
+    assert "holds nothing" in caplog.text
+
+
+@pytest.mark.parametrize("shape", ["block", "iterator", "task"])
+def test_second_call_does_not_block_the_loop_that_the_first_needs(manager, caplog, shape):
+    requires = manager.requires(browser=1, agent_id="a", wait=20)
+    running = []
+
+    async def work():
+        running.append(None)
+        await asyncio.sleep(0.05)
+        count = len(running)
+        running.pop()
+        return count
+
+    async def rows():
+        yield await work()
+
+    async def use(delay):
+        await asyncio.sleep(delay)
+        if shape == "task":
+            return await requires(lambda: asyncio.create_task(work()))()
+        if shape == "iterator":
+            return max([row async for row in requires(lambda: rows())()])
+        async with requires(lambda: open_page_async())():
+            return await work()
+
+    async def scenario():
+        return await asyncio.gather(use(0), use(0), use(0.02))
+
+    counts = asyncio.run(scenario())
+    if shape == "task":
+        assert "runs without its resources" in caplog.text
+    else:
+        assert counts == [1, 1, 1]
+        assert "runs without its resources" not in caplog.text
+
+
+@pytest.mark.parametrize("build", [iter, enumerate, lambda items: zip(items, "ab", strict=True)])
+def test_iterator_over_existing_values_is_returned_unchanged(requires, held, build):
+    iterator = build([1, 2])
+    assert requires(lambda: iterator)() is iterator
+    assert held() == 0
+
+
+def test_held_iterator_can_be_pickled(requires):
+    assert list(pickle.loads(pickle.dumps(requires(lambda: map(str, [1]))()))) == ["1"]
+
+
+def test_exit_stack_holds_until_its_callbacks_have_run(requires, held):
+    seen = []
+
+    @requires
+    def open_stack(kind):
+        stack = kind()
+        stack.callback(lambda: seen.append(held()))
+        return stack.pop_all()
+
+    stack = open_stack(ExitStack)
+    stack.close()
+    async_stack = open_stack(AsyncExitStack)
+    asyncio.run(async_stack.aclose())
+    assert seen == [1, 1]
     assert held() == 0
