@@ -72,7 +72,7 @@ def build_server(tools: Tools) -> MCPServer[Any]:
         """Get resources on this machine, all or none, and hold them until release. Runs nothing.
 
         If state is "granted", export env for your job. If it is "waiting", call wait with the id.
-        After a timeout, repeat the same call: it keeps its place in the queue.
+        If the call times out without an id, repeat it: it keeps its place in the queue.
         """
         options = {"resources": resources, "priority": priority, "duration": duration or None}
         return await _answer(tools.acquire(options, wait_seconds, _reporter(context)))

@@ -46,13 +46,17 @@ _TICKET_LABEL: Final = "mcp.ticket"
 
 @dataclass(slots=True)
 class _Ticket:
-    """One request. `callers` counts the calls that are waiting for it."""
+    """One request.
+
+    `callers` counts the calls that are waiting for it. It `has_owner` once a call has returned its ID.
+    """
 
     id: int
     options: Mapping[str, Any]
     label: str = field(default_factory=lambda: os.urandom(8).hex())
     task: asyncio.Task[Allocation] = field(init=False)
     expiry: asyncio.Task[None] = field(init=False)
+    has_owner: bool = False
     is_collected: bool = False
     callers: int = 0
 
@@ -76,14 +80,10 @@ class Tools:
         self._ids = itertools.count(1)
 
     async def acquire(self, options: Mapping[str, Any], seconds: float, report: Report) -> Result:
-        """Queue a request and wait for it. A repeat resumes an equal one that was not collected."""
+        """Queue a request and wait for it. A repeat resumes an equal one whose call was cut off."""
         for ticket in self._tickets.values():
             is_open = ticket.allocation is not None or not ticket.task.done()
-            if (
-                is_open
-                and ticket.options == options
-                and not (ticket.is_collected or ticket.callers)
-            ):
+            if is_open and ticket.options == options and not (ticket.has_owner or ticket.callers):
                 return await self.wait(ticket.id, seconds, report)
         if len(self._tickets) >= TICKETS_MAX:
             raise InvalidRequest("resources", f"{TICKETS_MAX} requests are open", "release some")
@@ -110,6 +110,7 @@ class Tools:
                 if waited >= seconds:
                     reasons = await self._explain(pending)
                     advice = "call wait with this id to keep waiting, or release to give up"
+                    ticket.has_owner = True
                     return {"id": ticket.id, **reasons, "next": advice}
                 await report(waited, f"id {ticket.id} is waiting at position {pending.position}")
                 step = min(PROGRESS_INTERVAL_S, seconds - waited)
@@ -204,7 +205,7 @@ class Tools:
         result = {"id": ticket.id, **_state(ticket)}
         if not allocation.lost:
             result["env"] = await self._variables(allocation)
-        ticket.is_collected = True
+        ticket.has_owner = ticket.is_collected = True
         return result
 
     async def _variables(self, allocation: Allocation) -> dict[str, str]:

@@ -103,6 +103,17 @@ def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path
     run(scenario())
 
 
+def test_equal_request_of_another_job_gets_its_own_ticket(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            await manager.acquire(gpu=1, agent_id="trainer")
+            first = await call(client, "acquire", resources=GPU, wait_seconds=0)
+            second = await call(client, "acquire", resources=GPU, wait_seconds=0)
+            assert first["id"] != second["id"]
+
+    run(scenario())
+
+
 def test_grant_that_no_call_collects_is_released(run, tmp_path, monkeypatch):
     async def scenario():
         async with in_process(tmp_path) as (client, manager):
