@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 
 DEFAULT_REPLICAS = 3
 POLL_SECONDS = 1.0
+START_ROUNDS_MAX = 15
+"""Bounds the wait for a replica that uses CPU but never responds, in units of `START_SECONDS`."""
 
 Directory = Annotated[
     Path,
@@ -235,9 +238,15 @@ def _generate_with_settings(
             directory, replicas=_size(replicas), any_ports=any_ports, include=settings
         )
     elif Document.read(path).values.get("include") != str(settings):
+        # After `apply` alone, the file's programs would still start a private allocator.
+        old, new, file = (
+            shlex.quote(str(each))
+            for each in (directory, f"{directory.resolve()}-{settings.stem}", settings)
+        )
         raise GroupError(
-            f"{directory} already holds a cluster; start it without --config, then run"
-            f" `raftalloc apply --all -f {settings}`"
+            f"{directory} already holds a cluster; to replace it, run `raftalloc down -d {old}`, then"
+            f" `raftalloc up --detach --config {file} -d {new}`. To keep it, start it without --config,"
+            f" run `raftalloc apply --all -f {file}`, and change every program's config_path to {path}"
         )
 
 
@@ -301,33 +310,33 @@ async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) ->
 
 async def _wait_while_progressing(cluster: LocalCluster) -> str:
     """Return the leader once every replica responds. A busy machine may take minutes for that."""
-    progress = dict.fromkeys(cluster.replica_ids, (0.0, 0))
+    logs = cluster.directory / "logs"
+    progress: dict[str, float] = {}
+    rounds = 0
     while True:
         try:
             await cluster.wait_responsive(seconds=START_SECONDS)
             return await cluster.wait_leader(seconds=START_SECONDS)
         except Unavailable as error:
+            rounds += 1
             before, progress = progress, await _measure_progress(cluster)
-            logs = cluster.directory / "logs"
-            if progress == before:
-                stalled = Unavailable(f"the replicas make no progress: {error}")
+            if progress == before or rounds == START_ROUNDS_MAX:
+                stalled = Unavailable(f"the replicas did not finish starting: {error}")
                 vars(stalled)["remedy"] = f"see the logs in {logs}"  # The default advises `up`.
                 raise stalled from error
             output.print_line("", note=f"still starting; the logs are in {logs}", error=True)
 
 
-async def _measure_progress(cluster: LocalCluster) -> dict[str, tuple[float, int]]:
-    """Return each replica's CPU time until it responds, and its applied index afterwards."""
-    progress = {}
+async def _measure_progress(cluster: LocalCluster) -> dict[str, float]:
+    """Return the CPU time of the replicas that do not respond, or else every applied index."""
+    silent: dict[str, float] = {}
+    applied: dict[str, float] = {}
     for name, status in (await cluster.statuses()).items():
         if isinstance(status, RaftallocError):
-            progress[name] = (
-                process_cpu_seconds(cluster.pid(name)) if cluster.alive(name) else 0.0,
-                0,
-            )
+            silent[name] = process_cpu_seconds(cluster.pid(name)) if cluster.alive(name) else 0.0
         else:
-            progress[name] = 0.0, status.applied_index
-    return progress
+            applied[name] = status.applied_index
+    return silent or applied
 
 
 async def _book_reservations(cluster: LocalCluster) -> None:
