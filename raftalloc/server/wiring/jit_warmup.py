@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -37,6 +38,8 @@ WAIT_SECONDS: Final = 5.0
 """Long enough to load from the cache."""
 COMPILE_AFTER_COMMANDS: Final = 1_000
 """The number of batched commands that shows a use for the kernel."""
+EMBEDDED_DELAY_SECONDS: Final = 60.0
+"""A shorter program would end the compiler before it has cached anything."""
 _POLL_SECONDS: Final = 0.01
 _NOT_COMPILED: Final = "batches use the slow path until a load needs the fast path compiled"
 
@@ -124,13 +127,19 @@ class KernelLoader:
 
     def _load_or_compile(self) -> None:
         try:
+            if not self._owns_process:
+                with suppress(NotCompiled):
+                    if _may_be_cached(Path(self._source)):
+                        self._load_cached()
+                        return
+                time.sleep(EMBEDDED_DELAY_SECONDS)
             with _locked(self._source):
                 with suppress(NotCompiled):
                     self._load_cached()  # Another process may have compiled it.
                     return
                 self._compile()
             self._load_cached()
-        except _CompilerKilled:
+        except (_CompilerFailed, NotCompiled):  # Only the lack of a cache justifies compiling here.
             raise
         except Exception as error:  # noqa: BLE001 - see `_load_cached`
             logger.warning(
@@ -146,12 +155,15 @@ class KernelLoader:
         if self._cache_directory:
             environment["NUMBA_CACHE_DIR"] = self._cache_directory
         command = [sys.executable, "-P", *self._compiler]
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment
-        ) as process:
-            exit_code = process.wait()
-        if exit_code < 0:  # It may have run out of memory, which must not hit the replica next.
-            raise _CompilerKilled(f"the compiler was ended by signal {-exit_code}")
+        try:
+            with subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment
+            ) as process:
+                exit_code = process.wait()
+        except OSError as error:
+            raise _CompilerFailed(f"the compiler did not start: {error}") from error
+        if exit_code:
+            raise _CompilerFailed(f"the compiler exited with code {exit_code}")
 
     def _settle(self, *, is_loaded: bool) -> None:
         self._is_settled = True
@@ -164,7 +176,7 @@ class KernelLoader:
 KERNEL_LOADER: Final = KernelLoader()
 
 
-class _CompilerKilled(Exception):
+class _CompilerFailed(Exception):
     pass
 
 

@@ -17,9 +17,8 @@ NICENESS: Final = 19
 def prepare() -> None:
     """Lower the priority, and tie this process to its parent."""
     os.nice(NICENESS)
-    signal.signal(
-        signal.SIGINT, signal.SIG_DFL
-    )  # Ctrl-C in an embedding program needs no traceback.
+    # Ctrl-C in an embedding program needs no traceback.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     gc.set_threshold(100_000)  # The compiler creates millions of objects.
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftalloc.core.model.commands import CommandEnvelope, Origin
+from raftalloc.server.wiring import jit_warmup
 from raftalloc.server.wiring.jit_warmup import COMPILE_AFTER_COMMANDS, KernelLoader
 from raftalloc.system import SystemClock
 from tests.core.support.commands import allocate
@@ -95,3 +96,28 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     restarted.start()
     run(settle(restarted), 160)
     assert len(loads) == 4, "a later start finds the cache"
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_compiler_that_caches_nothing_leaves_the_slow_path(run, source, exit_code):
+    uncached = []
+
+    def load(**options):
+        uncached.extend(options)
+        raise jit_warmup.NotCompiled
+
+    loader = KernelLoader(load, ["-c", f"raise SystemExit({exit_code})"], str(source))
+    loader.start()
+    loader.observe(entry(COMPILE_AFTER_COMMANDS))
+    run(settle(loader), 160)
+    assert uncached == []
+
+
+def test_embedded_replica_waits_before_it_compiles(run, source, monkeypatch):
+    steps = []
+    monkeypatch.setattr(jit_warmup, "time", SimpleNamespace(sleep=steps.append))
+    monkeypatch.setattr(KernelLoader, "_compile", lambda _: steps.append("compile"))
+    loader = build_loader(source, [])
+    loader.observe(entry(COMPILE_AFTER_COMMANDS))
+    run(settle(loader), 160)
+    assert steps == [jit_warmup.EMBEDDED_DELAY_SECONDS, "compile"]
