@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 HOLD: Final = "rollups"
 START_SECONDS: Final = 30.0
 """Delay before the worker starts by itself, so that a short-lived embedded replica needs none."""
+START_INDEX: Final = 200
+"""A shorter log is left to the first query, which folds it at once. A new, idle cluster needs no worker."""
 START_EVENTS: Final = 50_000
 """A backlog that starts the worker sooner, so that the first query does not wait for all of it."""
 POLL_SECONDS: Final = 2.0
@@ -137,7 +139,8 @@ class RollupFollower:
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._timer is None:
+        is_needed = self._engine.index >= START_INDEX or self._failing_since is not None
+        if self._timer is None and (is_needed or self.worker.is_running):
             seconds = POLL_SECONDS if self.worker.is_running else START_SECONDS
             self._timer = self._clock.call_later(seconds, self._wake.set)
 

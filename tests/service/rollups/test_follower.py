@@ -146,6 +146,26 @@ def test_encryption_covers_the_rollups_and_follows_rotation(aged, tmp_path, run)
     run(scenario(), timeout=120)
 
 
+def test_a_short_log_starts_no_worker(tmp_path, run, monkeypatch):
+    catch_ups = []
+
+    async def catch_up(self) -> None:
+        catch_ups.append(self)
+
+    monkeypatch.setattr(follower.RollupFollower, "_catch_up", catch_up)
+    monkeypatch.setattr(follower, "START_SECONDS", 0.0)
+
+    async def scenario() -> None:
+        async with opened(tmp_path) as client:
+            assert not catch_ups
+            monkeypatch.setattr(follower, "START_INDEX", 1)
+            node = fleet_pb2.RegisterNodeRequest(node_id="n", capacity={"cpu": 100})
+            await client.fleet.register_node(node)
+            await until(lambda: catch_ups)
+
+    run(scenario())
+
+
 def test_a_large_backlog_starts_the_worker_without_a_query(tmp_path, run, monkeypatch):
     monkeypatch.setattr(follower, "START_EVENTS", 20)
     monkeypatch.setattr(follower, "START_SECONDS", 3600.0)
