@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -11,10 +12,15 @@ _NAMES_MAX: Final = 3
 def describe_pooling(
     provider: str, new_kinds: Iterable[str], kinds_by_provider: Mapping[str, Collection[str]]
 ) -> Iterator[str]:
-    """Yield a note for each plain kind that a provider starts to offer beside another provider."""
+    """Yield a note for each plain kind that a provider starts to offer beside another provider.
+
+    Numbered providers, such as `llm` and `llm-2`, are meant to be pooled.
+    """
     for kind in sorted(new_kinds):
         others = [
-            name for name, kinds in kinds_by_provider.items() if name != provider and kind in kinds
+            name
+            for name, kinds in kinds_by_provider.items()
+            if _stem(name) != _stem(provider) and kind in kinds
         ]
         if others and "." not in kind:
             names = ", ".join(others[:_NAMES_MAX]) + (", ..." if others[_NAMES_MAX:] else "")
@@ -23,3 +29,7 @@ def describe_pooling(
                 f"them. To keep them apart, name one in each request (provider= or --provider), "
                 f"or give each a subtype of its own ({kind}.NAME)"
             )
+
+
+def _stem(name: str) -> str:
+    return re.sub(r"-[0-9]+$", "", name)

@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from raftalloc import SyncResourceManager
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError
 from raftalloc.server.setup.plan import Plan
@@ -47,8 +48,16 @@ def test_a_file_without_effect_is_named(main, line, problem):
 def test_capacity_above_the_rate_limit_is_named(main):
     policies = "policies: {throttling: {api_rate_limit: 600}}"
     main.with_name("allocation_policies.yaml").write_text(policies)
-    (note,) = notes(main)
-    assert "api_quota=1000/min, but rate limit llm allows 600/min" in note
+    assert "api_quota=1000/min, but rate limit llm allows 600/min" in notes(main)[0]
+
+
+def test_five_agents_fit_under_the_rate_limit_without_a_warning(main, caplog):
+    policies = "policies: {throttling: {api_rate_limit: 1000}}"
+    main.with_name("allocation_policies.yaml").write_text(policies)
+    with SyncResourceManager(config_path=main) as manager:
+        for number in range(5):
+            assert manager.acquire(cpu=4, api_quota=1000, agent_id=f"agent{number}")
+    assert [each.message for each in caplog.records if each.levelname == "WARNING"] == []
 
 
 def test_a_file_cannot_override_itself(main):
