@@ -65,12 +65,15 @@ class Rates(ResourcePrices):
             if key not in matched
         ] + [f"{each} was used but has no rate, so it costs 0" for each in sorted(unpriced)]
 
-    def bill(self, parts: Iterable[Part]) -> int:
-        """Return an allocation's scaled cost per millisecond under the billing mode."""
+    def bill(self, parts: Iterable[Part], shared: Collection[str] = ()) -> int:
+        """Return an allocation's scaled cost per millisecond under the billing mode.
+
+        `shared` lists the subtypes of cache that providers offer.
+        """
         total = highest = 0
         for kind, node_class, amount in parts:
             cost = self.scaled_cost(kind, node_class, amount)
-            if self._is_summed(kind):
+            if kind in shared or self._is_summed(kind):
                 total += cost
             else:
                 highest = max(highest, cost)

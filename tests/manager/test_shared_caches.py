@@ -1,5 +1,7 @@
 """A provider offers a subtype of `cache`."""
 
+import time
+
 import pytest
 
 from raftalloc import Rejected, SyncResourceManager
@@ -51,3 +53,18 @@ def test_rules_4_keep_caches_on_nodes():
     harness = Harness(rules=4)
     assert harness.submit(provider("redis", **REDIS)).rejection.code == "WRONG_SCOPE"
     assert harness.submit(node("n", **REDIS)).rejection is None
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_max_billing_always_charges_a_shared_cache(manager, is_shared):
+    manager.register_node("n", {"cpu": 2, **({} if is_shared else REDIS)})
+    manager.register_node("redis", REDIS if is_shared else {"api_quota": 1}, provider=True)
+    with manager.acquire({"cpu": 1, "cache.redis": 1}, agent_id="a"):
+        time.sleep(0.01)
+
+    def cost(rates):
+        costs = manager.usage_report("agent", rates=rates, billing="max").costs
+        return sum(amount for (agent_id, _), amount in costs.items() if agent_id == "a")
+
+    added = cost({"cpu": 10**6, "cache.redis": 10**5}) - cost({"cpu": 10**6})
+    assert bool(added) == is_shared

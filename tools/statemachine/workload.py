@@ -233,7 +233,9 @@ class Workload:
         gpu = (("gpu", self.pick(500, 1_000, 2_000)),) * self._uses_gpus()
         if rate and self.uses("rates alone", 0.4):
             return rate
-        return tuple(sorted(rate + self.cores(1, 1, 2, 2, 3, 4) + gpu + self.custom(0.15)))
+        return tuple(
+            sorted(rate + self.cores(1, 1, 2, 2, 3, 4) + gpu + self.custom(0.15) + self.cache(0.15))
+        )
 
     def _has_model_quotas(self) -> bool:
         return self._favours_models and self.state.rules_version >= RULES_4
@@ -252,6 +254,12 @@ class Workload:
         if self.state.rules_version < RULES_4 or not self.uses("custom kinds", chance):
             return ()
         return ((self.pick(*(kinds or CUSTOM_KINDS)), self.pick(1_000, 2_000)),)
+
+    def cache(self, chance: float) -> Vector:
+        """Return an amount of a subtype of cache now and then, which nodes or providers may offer."""
+        if not (self.state.rules.shared_caches and self.uses("shared caches", chance)):
+            return ()
+        return (("cache.redis", self.pick(1_000, 2_000)),)
 
     def owner(self) -> tuple[str, str, str, int]:
         """Return an agent, its type, a workflow and a priority."""
@@ -491,7 +499,11 @@ class Workload:
             return c.RegisterNode(
                 node_id,
                 True,
-                (("api_quota", self.pick(4_000, 8_000)), *self.custom(0.8, "licence")),
+                (
+                    ("api_quota", self.pick(4_000, 8_000)),
+                    *self.cache(0.8),
+                    *self.custom(0.8, "licence"),
+                ),
                 attributes=(*pool, ("zone", self.pick("1", "2"))),
             )
         if self.state.rules.reused_kinds and self.uses("many kinds", 0.1):
@@ -501,7 +513,10 @@ class Workload:
             return c.RegisterNode(node_id, False, (*self.cores(4), *many))
         devices = self.pick((), ("A", "A"), ("A", "B"))
         capacity = (
-            self.cores(4, 4, 6, 8) + (("gpu", 2_000),) * bool(devices) + self.custom(0.8, "slot")
+            self.cache(0.1)
+            + self.cores(4, 4, 6, 8)
+            + (("gpu", 2_000),) * bool(devices)
+            + self.custom(0.8, "slot")
         )
         attributes, taints = (
             (*pool, ("zone", self.pick("1", "2"))),
@@ -589,7 +604,7 @@ class Workload:
             spec = replace(
                 spec, nominal_from_parent=bool(nominal), nested_agent_limits=bool(spec.agent_limits)
             )
-        limits += self._model_amounts(0.6) + self.custom(0.15)
+        limits += self._model_amounts(0.6) + self.custom(0.15) + self.cache(0.15)
         return c.ApplyQuotas(
             (QuotaNode(name, parent, limits, self.pick(0, 1_000, 1_000, 3_000), spec),),
             within=within,

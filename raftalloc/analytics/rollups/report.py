@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,6 +25,8 @@ from raftalloc.analytics.rollups.measures import HEIRS, KIND, OTHERS, PRICE_CLAS
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Period, Reader, merge_warnings
 from raftalloc.analytics.rollups.selection import Selection
+from raftalloc.core.model.custom_kinds import is_cache_subtype
+from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.errors import InvalidRequest
 
 _ACCOUNTS: Final = {
@@ -117,6 +119,11 @@ class _Source:
                 rows.setdefault(tuple(values.values()), [0] * len(BILL_MEASURES))[position] = amount
         return collect_bills(rows.items())
 
+    def shared_caches(self, kinds: Iterable[str]) -> set[str]:
+        """Return the subtypes of cache among `kinds` that providers offer."""
+        scope = self._reader.fold.capacity.inventory.scope
+        return {kind for kind in kinds if is_cache_subtype(kind) and scope(kind) == PROVIDER}
+
     def by_kind(self, measure: str) -> dict[str, int]:
         return {values[KIND]: amount for values, amount in self._totals(measure, (KIND,))}
 
@@ -145,6 +152,7 @@ def _price(source: _Source, lines: list[LedgerLine], rates: Rates) -> dict[tuple
         if rates.mode == SUM or line.account not in _HOLDERS:
             cost = rates.scaled_cost(line.kind, line.node_class, line.unit_ms)
             scaled[line.group, line.account] += cost
+    shared = source.shared_caches({line.kind for line in lines})
     for account, measure in _HOLDERS.items() if rates.mode != SUM else ():
         for group, heirs, (shape,), held_ms in source.read(account, measure, SHAPE):
             if shape == OTHERS:
@@ -154,6 +162,6 @@ def _price(source: _Source, lines: list[LedgerLine], rates: Rates) -> dict[tuple
                     f"more than {ledger.GROUPS_MAX:,} different sizes",
                     "use 'sum' billing or another period",
                 )
-            for payer, share in split_evenly(group, heirs, rates.bill(shape) * held_ms):
+            for payer, share in split_evenly(group, heirs, rates.bill(shape, shared) * held_ms):
                 scaled[payer, account] += share
     return {key: to_micros(total) for key, total in sorted(scaled.items())}

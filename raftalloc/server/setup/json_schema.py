@@ -28,6 +28,7 @@ def build_json_schema() -> dict[str, Any]:
         ]
         _allow_kinds(tables[name], kinds)
         tables[name]["additionalProperties"] = {"type": "number", "description": "A custom kind."}
+    tables["Provider"]["patternProperties"][r"^cache\."] = {}
     settings = {
         "parent": "The parent quota.",
         "weight": "Fair-share weight.",
