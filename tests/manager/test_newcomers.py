@@ -41,6 +41,24 @@ def test_long_wait_logs_its_position_reason_and_holder(
     assert "holders of browser include cell (1) in this process" in caplog.text
 
 
+def test_long_wait_for_a_model_names_the_holders_of_gpus(manager, monkeypatch, caplog):
+    monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
+    manager.register_node("g", {"cpu": 4}, devices=["T4", "L4"])
+    manager.acquire(gpu=1, gpu_models=["T4"], agent_id="trainer")
+
+    async def scenario():
+        waiting = asyncio.ensure_future(
+            manager.asynchronous.acquire(cpu=1, gpu=1, gpu_models=["T4"], agent_id="b", wait=True)
+        )
+        while "is waiting" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+
+    asyncio.run(scenario())
+    assert "holders of gpu include trainer" in caplog.text
+
+
 @pytest.mark.parametrize("quota_first", [False, True])
 def test_limit_that_misses_a_subtype_warns(manager, caplog, quota_first):
     steps = [

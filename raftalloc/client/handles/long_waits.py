@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.holders import describe_holders, find_holders
 from raftalloc.client.rpc.retry import loop_time
+from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -43,7 +44,8 @@ class WaitReporter:
         pending = await self._look_up(queued)
         kinds = [kind for kind in request.resources if queued.why.field == f"resources.{kind}"]
         kinds += [kind for kind in request.resources if f"limit.{kind}" in queued.why.numbers]
-        kind = kinds[0] if kinds else min(request.resources)
+        is_about_gpus = queued.why.field.startswith(("gpu_models", f"resources.{GPU}"))
+        kind = kinds[0] if kinds else GPU if is_about_gpus else min(request.resources)
         quota = pending.agent_type if queued.why.code == "QUOTA_EXCEEDED" else ""
         holders = await find_holders(
             self._client, kind, agent_id=request.agent_id, agent_type=quota
