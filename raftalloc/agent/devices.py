@@ -65,20 +65,6 @@ def usable_gpus() -> list[Gpu]:
     return (gpus if visible is None else _select(gpus, visible))[:DEVICES_PER_NODE_MAX]
 
 
-def device_models(gpus: Sequence[Gpu]) -> tuple[str, ...]:
-    """Return the model to register for each GPU.
-
-    Placement tells cards apart only by model. A card that is larger than another of its model
-    therefore gets its size appended, as in "RTX 4060 Ti 16GB".
-    """
-    return tuple(
-        f"{gpu.model} {gpu.memory_gb}GB"
-        if any(each.model == gpu.model and 0 < each.memory_gb < gpu.memory_gb for each in gpus)
-        else gpu.model
-        for gpu in gpus
-    )
-
-
 def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
     """Return node attributes. A single number is the minimum over `gpus`, so `>=` holds for every device."""
     if not gpus:

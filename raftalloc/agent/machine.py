@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import cgroups, host
-from raftalloc.agent.devices import device_models, gpu_attributes, usable_gpus
+from raftalloc.agent.devices import gpu_attributes, usable_gpus
 from raftalloc.core.model.quantities import AMOUNT_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
     return Machine(
         name=system.nodename[:NAME_BYTES_MAX] or "localhost",
         capacity={kind: min(units, AMOUNT_MAX) for kind, units in capacity.items() if units > 0},
-        devices=device_models(gpus),
+        devices=tuple(gpu.model for gpu in gpus),
         attributes={key: value[:NAME_BYTES_MAX] for key, value in attributes.items() if value},
     )
 

@@ -55,6 +55,10 @@ def requested_size(request: AllocateRequest) -> int:
     return int(text) if text.isdecimal() and len(text) < 19 else 0
 
 
+def has_size(request: AllocateRequest) -> bool:
+    return request.HasField("terms") and SIZE_LABEL in request.terms.labels
+
+
 def names_memory(demand: Demand) -> bool:
     """Return whether a demand or one of its roles has GPUs and a constraint on their memory."""
     if (
@@ -68,6 +72,14 @@ def names_memory(demand: Demand) -> bool:
     )
 
 
+def refuse_sizes(forms: Iterable[AllocateRequest]) -> None:
+    """Raise if a form of a columnar batch has a size, whose share its rows could not report."""
+    if any(map(has_size, forms)):
+        raise InvalidRequest(
+            "resources.gpu", "cannot be a size in a columnar batch", "use allocate_many, or a share"
+        )
+
+
 def may_match(node: Node, constraints: Iterable[Constraint], pool: str = "") -> bool:
     """Check the pool and required values. Other rules may still exclude the node."""
     attributes = {"node_id": node.node_id, **node.attributes}
@@ -79,7 +91,10 @@ def may_match(node: Node, constraints: Iterable[Constraint], pool: str = "") -> 
 
 
 def resolve(demand: Demand, nodes: Sequence[Node]) -> None:
-    """Rewrite a demand in place for the cards of `nodes`, which are all that have GPUs."""
+    """Rewrite a demand in place for the cards of `nodes`, which are all that have GPUs.
+
+    A node without an ID stands for the template of its pool.
+    """
     if not isinstance(demand, AllocateRequest):
         _select_cards(demand, nodes)
         return
@@ -103,10 +118,17 @@ def describe_shortage(request: AllocateRequest, nodes: Sequence[Node]) -> tuple[
     """Return a message and a remedy if no card is known to have the requested size."""
     mib = requested_size(request)
     others = [each for each in request.constraints if each.key != MEMORY_ATTRIBUTE]
-    matching = (node for node in nodes if may_match(node, others, request.terms.pool))
+    matching = [node for node in nodes if may_match(node, others, request.terms.pool)]
     largest = max((size for node in matching for size in card_sizes(node)), key=float, default="")
-    if not mib or float(largest or 0) * unit_scale("memory") >= mib:
+    if not mib:
         return None
+    if float(largest or 0) * unit_scale("memory") >= mib:
+        if _survey(matching, _memory_constraints(request), set()).sizes:
+            return None
+        return (
+            "each GPU of that size has the same model name as a smaller one on its node",
+            "register the node's devices with a different model name for each size",
+        )
     message = f"no GPU is known to have {format_quantity('memory', mib)} GB of memory"
     if largest:
         return f"{message}; the largest has {largest} GB", "request less, or whole GPUs"
@@ -124,15 +146,15 @@ def _select_cards(
     """Replace the memory constraints with GPU models, and return each model's smallest size.
 
     The demand is unchanged if no card suits it. Unless `always` is set, it is also unchanged if each
-    node has one size, which the cluster can check by itself.
+    node's attribute gives the answer for all its cards, so that the cluster can check it by itself.
     """
     bounds = _memory_constraints(demand)
     others = [each for each in demand.constraints if each.key != MEMORY_ATTRIBUTE]
     nodes = [node for node in nodes if may_match(node, others, pool)]
-    is_mixed = any(set(card_sizes(node)) - {_memory_value(node)} for node in nodes)
+    is_mixed = any(_is_mixed(node, bounds) for node in nodes)
     if not (bounds and GPU in demand.resources and (always or is_mixed)):
         return {}
-    sizes, values, refused = _survey(nodes, bounds, set(map(_fold, demand.gpu_models)))
+    sizes, values = _survey(nodes, bounds, set(map(_fold, demand.gpu_models)))
     if not sizes:
         return {}
     del demand.constraints[:]
@@ -147,41 +169,60 @@ def _select_cards(
         for each in demand.terms.alternatives if isinstance(demand, AllocateRequest) else ():
             if GPU in each.resources and not each.gpu_models:
                 each.gpu_models[:] = sorted(sizes)
-    excluded = [node.node_id for node in nodes if refused[node.node_id] & sizes.keys()]
-    for start in range(0, len(excluded), _VALUES_MAX):
-        names = excluded[start : start + _VALUES_MAX]
-        demand.constraints.add(key="node_id", operator=Constraint.OPERATOR_NOT_IN, values=names)
+    models = set(map(_fold, sizes))
+    excluded = [node for node in nodes if _refused_models(node, bounds) & models]
+    _exclude(demand, "node_id", [node.node_id for node in excluded if node.node_id])
+    _exclude(demand, "pool", [node.attributes["pool"] for node in excluded if not node.node_id])
     return sizes
+
+
+def _exclude(demand: Demand, key: str, names: Sequence[str]) -> None:
+    for start in range(0, len(names), _VALUES_MAX):
+        values = names[start : start + _VALUES_MAX]
+        demand.constraints.add(key=key, operator=Constraint.OPERATOR_NOT_IN, values=values)
 
 
 class _Survey(NamedTuple):
     """The cards that suit a demand.
 
     Attributes:
-        sizes: The smallest suitable size of each model.
+        sizes: The smallest suitable size of each model, in every spelling, as rules 1 compare case.
         values: The `gpu.memory_gb` values of the nodes that have such a card.
-        refused: By node ID, the models with a card that is unsuitable or of unknown size.
     """
 
     sizes: dict[str, Fraction]
     values: set[str]
-    refused: dict[str, set[str]]
 
 
 def _survey(nodes: Sequence[Node], bounds: Sequence[Constraint], allowed: set[str]) -> _Survey:
-    survey = _Survey({}, set(), {})
+    smallest: dict[str, Fraction] = {}
+    spellings = set()
+    values = set()
     for node in nodes:
-        models = [_fold(device.model) for device in node.devices]
-        cards = list(zip_longest(models, card_sizes(node), fillvalue=""))
-        refused = {model for model, size in cards if not (size and _satisfies(size, bounds))}
-        survey.refused[node.node_id] = refused
-        for model, size in cards:
-            # Discovery appends the size to the larger cards of a model.
-            is_allowed = not allowed or allowed & {model, model.removesuffix(f" {size}gb")}
-            if is_allowed and model not in refused:
-                survey.sizes[model] = min(Fraction(size), survey.sizes.get(model, Fraction(size)))
-                survey.values.add(_memory_value(node))
-    return survey
+        refused = _refused_models(node, bounds)
+        for device, size in zip(node.devices, card_sizes(node), strict=False):
+            model = _fold(device.model)
+            if model not in refused and (not allowed or model in allowed):
+                smallest[model] = min(Fraction(size), smallest.get(model, Fraction(size)))
+                spellings.add(device.model)
+                values.add(_memory_value(node))
+    return _Survey({each: smallest[_fold(each)] for each in spellings}, values)
+
+
+def _refused_models(node: Node, bounds: Sequence[Constraint]) -> set[str]:
+    """Return the node's models that have a card which is unsuitable or of unknown size."""
+    cards = zip_longest(
+        (_fold(each.model) for each in node.devices), card_sizes(node), fillvalue=""
+    )
+    return {model for model, size in cards if not (size and _satisfies(size, bounds))}
+
+
+def _is_mixed(node: Node, bounds: Sequence[Constraint]) -> bool:
+    sizes = set(card_sizes(node))
+    value = _memory_value(node)
+    if sizes <= {value}:
+        return False
+    return value not in sizes or len({_satisfies(size, bounds) for size in sizes}) > 1
 
 
 def _memory_value(node: Node) -> str:

@@ -1,5 +1,7 @@
 """Requests for shares of a card and for GPU memory."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from raftalloc import (
@@ -10,6 +12,9 @@ from raftalloc import (
     SyncResourceManager,
     Terms,
 )
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, pools_pb2
+from raftalloc.client import gpu_memory
+from raftalloc.client.rpc.newer_terms import TermsCheck
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
 
 
@@ -19,10 +24,10 @@ def manager(tmp_path):
         yield opened
 
 
-@pytest.fixture(params=["Small", "Large"], ids=["two models", "one model"])
-def mixed(request, manager, cards):  # noqa: F811
+@pytest.fixture
+def mixed(manager, cards):  # noqa: F811
     """A discovered machine whose card 0 has 8 GB, and card 1 has 16 GB."""
-    cards[:] = [Card("GPU-a", request.param, 8192), Card("GPU-b", "Large", 16_384)]
+    cards[:] = [Card("GPU-a", "Small", 8192), Card("GPU-b", "Large", 16_384)]
     manager.start_resource_tracking()
     return manager
 
@@ -123,3 +128,68 @@ def test_size_without_known_sizes_names_the_attribute(manager):
 def test_resize_to_a_size_is_refused(mixed):
     with pytest.raises(InvalidRequest, match="only the main demand"):
         mixed.acquire(gpu="1Gi", agent_id="a").resize({"gpu": "2Gi"})
+
+
+def test_cards_of_one_model_keep_their_name_and_count_as_the_smallest(manager, cards):  # noqa: F811
+    cards[:] = [Card("GPU-a", "RTX", 8192), Card("GPU-b", "RTX", 16_384)]
+    manager.start_resource_tracking()
+    with pytest.raises(Rejected, match="same model name"):
+        share(manager, "10Gi")
+    assert share(manager, 2, gpu_models=["RTX"]) == (0, 1, 2)
+
+
+def test_models_keep_their_case_for_rules_1():
+    request = ResourceRequest(agent_id="a", resources={"gpu": "1Gi"}).to_message()
+    node = fleet_pb2.Node(node_id="n", attributes={"gpu.memory_gb": "8"}, devices=[{"model": "T4"}])
+    gpu_memory.resolve(request, [node])
+    assert request.gpu_models == ["T4"]
+
+
+def test_size_is_not_resolved_if_the_rules_cannot_exclude_a_node(manager, monkeypatch):
+    monkeypatch.setattr(TermsCheck, "has_rules", AsyncMock(return_value=False))
+    for name, sizes, models in (("x", "8,40", ["A100", "L40"]), ("y", "8,80", ["T4", "A100"])):
+        attributes = {"gpu.memory_gb": "8", "gpu.card_memory_gb": sizes}
+        manager.register_node(name, {}, devices=models, attributes=attributes)
+    with pytest.raises(Rejected):
+        share(manager, "60Gi")
+    monkeypatch.undo()
+    assert manager.acquire(gpu="60Gi", agent_id="a").node_id == "y"
+
+
+@pytest.mark.parametrize(("amount", "constraints"), [("10Gi", ()), (1, "gpu.memory_gb>=12")])
+def test_pool_at_zero_grows_for_gpu_memory(mixed, amount, constraints):
+    template = {"devices": ["H100"], "attributes": {"gpu.memory_gb": "80"}, "max_nodes": 1}
+    spec = {"name": "cloud", "elastic": {"capacity": {"cpu": 1000}, **template}}
+    client = mixed.asynchronous.client
+    mixed.run(client.pools.set_pool(pools_pb2.SetPoolRequest(spec=spec)))
+    share(mixed, "16Gi")
+    request = ResourceRequest(
+        agent_id="a", resources={"gpu": amount}, constraints=constraints, wait=True
+    )
+    mixed.run(client.allocator.allocate(request.to_message()))
+    (pool,) = mixed.run(client.pools.list_pools(pools_pb2.ListPoolsRequest())).pools
+    assert pool.size.needed == 1
+
+
+def test_constraint_with_a_key_is_repeated_after_the_fleet_changes(mixed):
+    options = {"gpu": 1, "constraints": "gpu.memory_gb<12", "idempotency_key": "k"}
+    first = mixed.acquire(agent_id="a", **options)
+    declare(mixed, "new", "10", "Other")
+    assert mixed.acquire(agent_id="a", **options).id == first.id
+
+
+def test_columnar_and_stream_calls_resolve_or_refuse_a_size(mixed):
+    request = ResourceRequest(agent_id="a", resources={"gpu": "2Gi"}).to_message()
+    allocator = mixed.asynchronous.client.allocator
+
+    async def requests():
+        yield request
+
+    async def scenario():
+        with pytest.raises(InvalidRequest, match="columnar"):
+            await allocator.apply(allocator_pb2.ApplyRequest(forms=[request], form=[1]))
+        streamed = [each async for each in allocator.allocate_stream(requests())]
+        return [*streamed, *await allocator.allocate_many([request])]
+
+    responses = mixed.run(scenario())
+    assert [each.granted.allocations[0].resources["gpu"] for each in responses] == [250, 250]

@@ -9,11 +9,12 @@ Requests without such a term need no extra call.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from typing import Final
 
 from raftalloc.api.v1.admin_pb2 import StatusRequest, StatusResponse
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ApplyRequest
+from raftalloc.client.gpu_memory import refuse_sizes
 from raftalloc.client.rpc.retry import Caller, check_timeout
 from raftalloc.errors import Rejected, Unavailable
 
@@ -51,19 +52,33 @@ class TermsCheck:
                     await self._require(field.name, timeout)
 
     async def check_stream(
-        self, requests: AsyncIterable[AllocateRequest], timeout: float | None
+        self,
+        requests: AsyncIterable[AllocateRequest],
+        timeout: float | None,
+        resolve: Callable[[AllocateRequest, float | None], Awaitable[AllocateRequest]],
     ) -> AsyncIterator[AllocateRequest]:
+        """Check the requests that have terms, and pass them through `resolve`."""
         async for request in requests:
             if request.HasField("terms"):
                 await self.check([request], timeout)
-            yield request
+                yield await resolve(request, timeout)
+            else:
+                yield request
 
     async def check_batch_stream(
         self, batches: AsyncIterable[ApplyRequest], timeout: float | None
     ) -> AsyncIterator[ApplyRequest]:
         async for batch in batches:
+            refuse_sizes(batch.forms)
             await self.check(batch.forms, timeout)
             yield batch
+
+    async def has_rules(self, version: int, seconds: float) -> bool:
+        """Return whether the cluster uses at least this rules version."""
+        if self._rules_version < version:
+            status = await self._fetch_status(version, seconds)
+            self._rules_version = max(self._rules_version, status.rules_version)
+        return self._rules_version >= version
 
     async def _require(self, term: str, timeout: float | None) -> None:
         needed = RULES_BY_TERM[term]

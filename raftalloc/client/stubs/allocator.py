@@ -11,7 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
-from raftalloc.client.gpu_memory import names_memory
+from raftalloc.client.gpu_memory import has_size, names_memory, refuse_sizes
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
@@ -43,7 +43,7 @@ class AllocatorService(generated.AllocatorService):
         self._writer = shared or caller
         self._background_writer = background or caller
         self._terms = TermsCheck(caller)
-        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
+        self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
         self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
         self.on_release: Callable[[int], None] = lambda _: None
@@ -68,7 +68,7 @@ class AllocatorService(generated.AllocatorService):
             await self._terms.check([request], timeout)
         sent = request
         if request.constraints or request.gang:
-            sent = await self._gpu_nodes.resolve(request)
+            sent = await self._gpu_nodes.resolve(request, timeout)
         response = await self._writer.write(
             self._method("Allocate"), sent, allocator_pb2.AllocateResponse, timeout=timeout
         )
@@ -84,7 +84,9 @@ class AllocatorService(generated.AllocatorService):
         """Submit several requests in one log entry and return an outcome for each."""
         await self._terms.check(request.requests, timeout)
         if any(map(names_memory, request.requests)):
-            resolved = await asyncio.gather(*map(self._gpu_nodes.resolve, request.requests))
+            resolved = await asyncio.gather(
+                *(self._gpu_nodes.resolve(each, timeout) for each in request.requests)
+            )
             request = copy.copy(request)
             del request.requests[:]
             request.requests.extend(resolved)
@@ -112,7 +114,12 @@ class AllocatorService(generated.AllocatorService):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
-        response = await self.apply(packed, timeout=timeout)
+        if any(map(has_size, packed.forms)):
+            resolve = self._gpu_nodes.resolve_size
+            forms = await asyncio.gather(*(resolve(each, timeout) for each in packed.forms))
+            for form, resolved in zip(packed.forms, forms, strict=True):
+                form.CopyFrom(resolved)
+        response = await self._apply(packed, timeout)
         return cast(
             "list[allocator_pb2.AllocateResponse | RaftallocError]",
             unpack(packed, response, "the cluster"),
@@ -144,6 +151,12 @@ class AllocatorService(generated.AllocatorService):
 
         Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
         """
+        refuse_sizes(request.forms)
+        return await self._apply(request, timeout)
+
+    async def _apply(
+        self, request: allocator_pb2.ApplyRequest, timeout: float | None
+    ) -> allocator_pb2.ApplyResponse:
         await self._terms.check(request.forms, timeout)
         return await self._caller.write(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout
@@ -268,7 +281,7 @@ class AllocatorService(generated.AllocatorService):
         sent = request
         if names_memory(request.request):
             sent = copy.copy(request)
-            sent.request.CopyFrom(await self._gpu_nodes.resolve(request.request))
+            sent.request.CopyFrom(await self._gpu_nodes.resolve(request.request, timeout))
         response = await self._read("Explain", sent, allocator_pb2.ExplainResponse, timeout=timeout)
         if sent is not request and response.HasField("never"):
             self._gpu_nodes.reword(request.request, response.never)
@@ -293,7 +306,7 @@ class AllocatorService(generated.AllocatorService):
             OutcomeUnknown: The stream failed and outstanding requests may have been applied.
         """
         method = self._method("AllocateStream")
-        checked = self._terms.check_stream(requests, timeout)
+        checked = self._terms.check_stream(requests, timeout, self._gpu_nodes.resolve_size)
         return allocate_stream(self._caller, method, checked, timeout=timeout)
 
     def apply_stream(

@@ -213,7 +213,7 @@ class ReservationsService(generated.ReservationsService):
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
-        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
+        self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
 
     async def reserve(
         self,
@@ -227,7 +227,7 @@ class ReservationsService(generated.ReservationsService):
         A `gpu.memory_gb` constraint applies to each card. With `as_written`, it applies to a node's
         smallest card, and is stored unchanged.
         """
-        sent = request if as_written else await self._gpu_nodes.resolve(request)
+        sent = request if as_written else await self._gpu_nodes.resolve(request, timeout)
         return await super().reserve(sent, timeout=timeout)
 
 
@@ -237,7 +237,7 @@ class SimulationService(generated.SimulationService):
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self._terms = TermsCheck(caller)
-        self._gpu_nodes = GpuNodes(FleetService(caller).list_all_nodes)
+        self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
 
     async def what_if(
         self, request: simulation_pb2.WhatIfRequest, *, timeout: float | None = None
@@ -253,7 +253,7 @@ class SimulationService(generated.SimulationService):
         request = copy.copy(request)
         for step in request.steps:
             if names_memory(step.allocate):
-                step.allocate.CopyFrom(await self._gpu_nodes.resolve(step.allocate))
+                step.allocate.CopyFrom(await self._gpu_nodes.resolve(step.allocate, seconds))
         return await self._caller.call_replica(
             "",
             self._method("WhatIf"),
