@@ -11,6 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, pools_pb2
 from raftalloc.client import gpu_memory
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.retry import check_timeout, loop_time
+from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Forbidden, Unavailable
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class GpuNodes:
                 return
             self._listings_started += 1
             nodes = []
-            with suppress(Forbidden):
+            with suppress(Forbidden, UnknownMethod):  # Release 0.1.0 cannot list pools.
                 nodes = [node async for node in self._list_nodes()]
                 nodes += await self._list_templates()
             self._nodes = [node for node in nodes if node.devices]
