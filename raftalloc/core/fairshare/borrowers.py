@@ -23,7 +23,7 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import contested
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
-from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns
+from raftalloc.core.quota.model_usage import charged_by_plan, unreserved_columns
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.quotas.shares import (
     ZERO_SHARE,
@@ -201,7 +201,7 @@ class BorrowingOverlay:
             victims += state.allocations.victims.get(preemptor, ())
         if victims:
             charged = state.charged_rows(np.array(victims))
-            rows, kinds, amounts = charged_columns(state, charged)
+            rows, kinds, amounts = unreserved_columns(state, charged)
             quotas = state.allocations.table.columns["quota"][rows].tolist()
             for quota, kind, amount in zip(quotas, kinds.tolist(), amounts.tolist(), strict=True):
                 totals[quota, kind] -= amount

@@ -69,6 +69,16 @@ def unreserved_charges(state: State, row: int) -> Parts:
     return [part for part in charged_parts(state, row) if part[0] not in reserved]
 
 
+def unreserved_columns(state: State, rows: Column) -> tuple[Column, Column, Column]:
+    """Flatten the `unreserved_charges` of many allocations, as `charged_columns` does."""
+    owners, kinds, amounts = charged_columns(state, rows)
+    is_kept = np.ones(len(owners), np.bool_)
+    draws = np.flatnonzero(state.allocations.table.columns["reservation_id"][owners])
+    for index in work.counted(draws.tolist(), 3):
+        is_kept[index] = kinds.item(index) not in reserved_columns(state, owners.item(index))
+    return owners[is_kept], kinds[is_kept], amounts[is_kept]
+
+
 def charged_columns(state: State, rows: Column) -> tuple[Column, Column, Column]:
     """Flatten the `charged_parts` of many allocations into (row, kind, amount) arrays."""
     owners, kinds, amounts, _, _ = state.allocations.all_parts(rows)

@@ -23,6 +23,7 @@ from raftalloc.core.model.waits import CapacityAwaited
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.reservations import window_capacity
+from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.preemption.planner import Plan, find_plan
 from raftalloc.core.preemption.policy import modes
 from raftalloc.core.preemption.search import eligible_victims, notify_victims
@@ -147,7 +148,9 @@ class DrainWaits:
             rows = np.flatnonzero(allowed_nodes & state.fleet.is_node).tolist()
             among = Constraint("node_id", IN, tuple(state.fleet.ids_for_rows(rows)))
             request = replace(request, constraints=(*request.constraints, among))
-        plan = find_plan(state, request, remaining=1, eligible=eligible_victims(state))
+        # A wait's hold does not count on what draws free.
+        eligible = eligible_victims(state) & (column(state, "reservation_id") == 0)
+        plan = find_plan(state, request, remaining=1, eligible=eligible)
         # A plan has no victims if those of other requests free enough. There is nothing to claim then.
         return plan if plan and plan.victims else None
 
