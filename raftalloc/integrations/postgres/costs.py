@@ -1,7 +1,8 @@
 """Copy the cluster's cost report to the cost tables, by hour.
 
 They advance like the usage tables, from a cursor of their own. A change to a past price moves that
-cursor back, so that the tables keep agreeing with `raftalloc analyze cost`.
+cursor back, so that the tables keep agreeing with `raftalloc analyze cost`. Rows from before a restore
+may be the only record of the usage that it lost, so they are marked as incomplete instead.
 """
 
 from __future__ import annotations
@@ -48,10 +49,15 @@ Digests = dict[str, str]
 
 @dataclass(frozen=True, slots=True)
 class CostWindow:
-    """The next rows, and the prices that they follow."""
+    """The next rows, and the prices that they follow.
+
+    Attributes:
+        outdated: The start and end of a period whose rows keep prices that have changed.
+    """
 
     window: UsageWindow
     prices: Digests
+    outdated: tuple[int, int] | None = None
 
 
 async def load_cost_status(transaction: Transaction) -> tuple[Exported, Digests]:
@@ -76,18 +82,27 @@ async def read_costs(
     except InvalidRequest:
         return None
     prices = _digest((await client.analytics.get_prices(analytics_pb2.GetPricesRequest())).prices)
+    outdated = None
     if changed := [int(at) for at in {*prices, *known} if prices.get(at) != known.get(at)]:
-        # Rows from before a restore may be the only record of the usage that it lost.
         restored_ms = (
             max(exported.gap_ends_ms, default=0) + HOUR_MS - 1 if exported.cursor_ms else 0
         )
         from_ms = max(min(changed), restored_ms) // HOUR_MS * HOUR_MS
         exported = replace(exported, cursor_ms=min(exported.cursor_ms, from_ms))
+        if min(changed) < from_ms:
+            outdated = min(changed), from_ms
     window = await read_window(client, exported, timeout, (_RESOURCES, _API), read_rows)
-    return CostWindow(window, prices)
+    return CostWindow(window, prices, outdated)
 
 
 async def write_costs(transaction: Transaction, costs: CostWindow) -> None:
+    if costs.outdated:
+        for table in (_RESOURCES, _API):
+            await transaction.execute(
+                f"UPDATE {table.name} SET incomplete = true "
+                "WHERE end_at > to_timestamp(%s / 1000.0) AND start_at < to_timestamp(%s / 1000.0)",
+                *costs.outdated,
+            )
     await replace_rows(transaction, costs.window)
     await transaction.execute(
         "UPDATE export_cost_status SET final_ms = %s, price_digests = %s::jsonb",

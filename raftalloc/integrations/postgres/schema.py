@@ -156,7 +156,7 @@ CREATE TABLE export_cost_status (
 );
 INSERT INTO export_cost_status DEFAULT VALUES;
 -- The cost of resources. With `cost_api`, it adds up to `raftalloc analyze cost`. When a past price
--- changes, both are rewritten from that time, or from the last restore if that is later.
+-- changes, both are rewritten from that time. Rows from before a restore become `incomplete` instead.
 CREATE TABLE cost_resources (
     start_at timestamptz NOT NULL,
     end_at timestamptz NOT NULL,
@@ -169,7 +169,7 @@ CREATE TABLE cost_resources (
     unit_hours numeric NOT NULL, -- Allocated or reserved
     cost numeric NOT NULL,
     currency text NOT NULL,
-    incomplete boolean NOT NULL, -- Whether some usage has no price
+    incomplete boolean NOT NULL, -- Whether some usage has no price, or may have an outdated one
     PRIMARY KEY (start_at, team, quota, pool, kind, node_class, gpu_model)
 );
 -- The bill for API calls.
@@ -190,7 +190,7 @@ CREATE TABLE cost_api (
     cost numeric NOT NULL,
     estimated_cost numeric NOT NULL, -- The part of `cost` that is an estimate
     currency text NOT NULL,
-    incomplete boolean NOT NULL, -- Whether some usage has no price
+    incomplete boolean NOT NULL, -- Whether some usage has no price, or may have an outdated one
     PRIMARY KEY (start_at, team, quota, provider, model)
 );
 """

@@ -34,6 +34,7 @@ from tests.integrations.export.scenarios import (
 )
 from tests.integrations.llm.support import cached, user, words
 from tests.server.support.cluster import running_cluster
+from tests.server.support.restore import restore_embedded
 from tools.support.mock_provider.account import price_table
 from tools.support.mock_provider.server import MockProvider
 from tools.support.waiting import STALLED_S
@@ -157,3 +158,25 @@ def test_an_older_export_gains_its_cost_history_and_follows_a_new_price(run, tmp
             assert hours > 1
 
     run(scenario())
+
+
+def test_a_price_correction_marks_the_rows_from_before_a_restore(run, tmp_path, postgres):
+    async def export_at(directory, rate, hours_later):
+        async with replica(directory, hours_later=hours_later) as client:
+            prices = build_price_list({"cpu": rate}, {}, "USD")
+            await client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+            await register(client)
+            await allocate(client)
+            await export(postgres_exporter(client, postgres))
+
+    def rates():
+        query = "SELECT DISTINCT round(cost / unit_hours), incomplete FROM cost_resources"
+        return set(postgres.query(f"{query} WHERE unit_hours > 0.5"))
+
+    run(export_at(tmp_path / "old", 1, hours_later=-6))
+    run(export_at(tmp_path / "old", 1, hours_later=-2))
+    _, restored = restore_embedded(tmp_path / "old", tmp_path / "new")
+    run(export_at(restored, 1, hours_later=0))
+    assert rates() == {(1, False)}
+    run(export_at(restored, 2, hours_later=4))
+    assert rates() == {(1, True), (2, False)}
