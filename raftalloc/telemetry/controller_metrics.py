@@ -25,7 +25,7 @@ _ACTIONS: Final = (
 _HELP: Final = {
     "pods": f"Pods that hold or await resources: {', '.join(_STAGES)}.",
     "actions": f"Actions taken for pods: {', '.join(_ACTIONS)}.",
-    "queue_depth": "Unfinished work on nodes, pods, explanations, handover and events.",
+    "queue_depth": "Unfinished work on nodes, pods, explanations, handover, tracking and events.",
     "errors": "Failed attempts at work, which are logged and retried.",
     "lists": "Complete lists of nodes and pods. Growth means that watches are interrupted.",
 }

@@ -101,8 +101,8 @@ def _is_queued(job: Object) -> bool:
     metadata = job.get("metadata", {})
     if not job["spec"].get("suspend"):
         return False
-    if (label := metadata.get("labels", {}).get(naming.QUEUE_LABEL)) is not None:
-        return bool(label.lower() != "false")
+    if naming.QUEUE_LABEL in metadata.get("labels", {}):
+        return naming.has_queue_label(metadata)
     return naming.QUEUED_ANNOTATION in metadata.get("annotations", {})
 
 

@@ -32,6 +32,14 @@ def render(*arguments, **options):
     return [each for each in yaml.safe_load_all(done.stdout) if each]
 
 
+def own_roles():
+    """Return the set-up file with which the chart gives the controller its raftalloc role."""
+    (job,) = render("--show-only", "templates/roles.yaml")
+    (main,) = job["spec"]["template"]["spec"]["containers"]
+    (roles,) = (each["value"] for each in main["env"] if each["name"] == "ROLES")
+    return roles
+
+
 @contextmanager
 def service_account(plane, namespace, component):
     """Create one component's account, roles and Secrets, and yield its kubeconfig."""

@@ -4,7 +4,7 @@ from hashlib import sha256
 
 import pytest
 
-from tests.integrations.kubernetes.chart import CHART, service_account
+from tests.integrations.kubernetes.chart import own_roles, service_account
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES, Site, cli
 from tests.marks import skip_or_fail
 from tools.support.kubernetes.deployment import deployment
@@ -38,16 +38,20 @@ def namespace(plane, request):
 @pytest.fixture(scope="module")
 def system(plane, tmp_path_factory):
     home = plane.add_namespace(f"controller-{os.urandom(3).hex()}")
-    classes = {"test-low": -10, "test-critical": 1_000_000}
-    for name, value in classes.items():
-        plane.create(PRIORITY_CLASSES, {"metadata": {"name": name}, "value": value})
+    classes = {
+        "test-low": {"value": -10},
+        "test-non-preempting": {"value": 1_000, "preemptionPolicy": "Never"},
+        "test-critical": {"value": 1_000_000},
+    }
+    for name, fields in classes.items():
+        plane.create(PRIORITY_CLASSES, {"metadata": {"name": name}, **fields})
     with (
         service_account(plane, home, "controller") as kubeconfig,
         deployment(tmp_path_factory.mktemp("controller")) as created,
     ):
-        roles = (CHART / "templates/roles.yaml").read_text()
-        for line in re.findall(r"auth (?:role set|bind) kubernetes.*", roles):
-            cli(created, line)
+        roles = created.cluster.directory / "roles.json"
+        roles.write_text(own_roles())
+        cli(created, f"apply --all -f {roles}")
         cli(created, "queue set --preemption lower_priority --grace 1s --min-run 0s")
         created.use_principal("kubernetes")
         created.start = lambda *more: created.start_controller(

@@ -4,6 +4,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED, REQUIRED
+from tests.integrations.kubernetes.jobs import GPU_TAINT
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container
 
@@ -75,10 +76,10 @@ def queued_job(app, count, *args, suspend=True, **options):
     return path, body
 
 
-def sweep(app, count, *args, **options):
+def sweep(app, count, *args, more_tasks=2, **options):
     """Return a queued Job whose minimum is 1, and that outlives a failed pod."""
     path, body = queued_job(app, count, *args, **options)
-    body["spec"] |= {"completions": count + 2, "backoffLimit": 6}
+    body["spec"] |= {"completions": count + more_tasks, "backoffLimit": 6}
     return path, body
 
 
@@ -148,11 +149,21 @@ CLAIM = {"resourceClaims": [{"name": "device", "resourceClaimName": "device"}]}
 TAINTED = {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}
 TOLERANT = {"tolerations": [{"key": "gpu", "operator": "Exists"}]}
 PREFERS_C = {"nodeAffinity": {PREFERRED: [{"weight": 1, "preference": in_zone("c")}]}}
+ONLY_A = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [in_zone("a")]}}}
 B_OR_C = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [in_zone("b"), in_zone("c")]}}}
 SIDECAR = container("sidecar", cpu=3) | {"restartPolicy": "Always"}
 SERVICE = named(f"{CORE}/services", "a", selector={"app": "a"}, clusterIP="None")
 BUDGET = named(
     "apis/policy/v1/namespaces/$/poddisruptionbudgets", "b", minAvailable=1, selector=select("b")
+)
+SANDBOX = (
+    "apis/node.k8s.io/v1/runtimeclasses",
+    {
+        "metadata": {"name": "$"},
+        "handler": "sandbox",
+        "overhead": {"podFixed": {"cpu": "1"}},
+        "scheduling": TOLERANT,
+    },
 )
 FPGA = "example.com/fpga"
 COMPLETE = (["complete_jobs"], {})
@@ -280,6 +291,34 @@ SCENARIOS = {
     "sweep-urgent-pod": Scenario(
         ONE,
         [([sweep("a", 8)], {"a": 8}), ([pod("b", priority=5_000)], {"a": 7, "b": 1}), COMPLETE],
+    ),
+    "sweep-of-many-waves": Scenario(ONE, [([sweep("a", 3, 4, more_tasks=5)], {"a": 2}), COMPLETE]),
+    "sweep-added-toleration": Scenario(
+        [{"gpu": 2, "taints": [GPU_TAINT]}],
+        [([sweep("a", 3, more={"gpu": 1})], {"a": 2}), COMPLETE],
+    ),
+    "queued-added-toleration": once(
+        [{"gpu": 1}, {"gpu": 1, "taints": [GPU_TAINT]}], [queued_job("a", 2, more={"gpu": 1})], 2
+    ),
+    "sweep-runtime-class": Scenario(
+        [TAINTED, {}], [([SANDBOX, sweep("a", 5, 3, runtimeClassName="$")], {"a": 4}), COMPLETE]
+    ),
+    "sweep-unreachable-node": Scenario(
+        TWO,
+        [
+            (["limit_cpu", sweep("a", 2, 6)], {"a": 2}),
+            (["add_node", "lose_node"], {"a": 2}),
+            COMPLETE,
+        ],
+    ),
+    "sweep-with-a-budget": Scenario(
+        TWO,
+        [
+            ([BUDGET, *[pod("a", 4, affinity=ONLY_A)] * 2], {"a": 2}),
+            ([sweep("b", 2, 4)], {"a": 2, "b": 2}),
+            ([pod("c", 8, priority=5_000)], {"b": 2, "c": 1}),
+            COMPLETE,
+        ],
     ),
     "sweep-too-large": Scenario(ONE, [([sweep("a", 3, 4)], {"a": 2}), COMPLETE]),
     "sweep-from-zero": Scenario(

@@ -1,5 +1,6 @@
 """One test's view of the control plane and of raftalloc."""
 
+import json
 import shlex
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -68,6 +69,11 @@ class Site:
         body = self.template(cpu, **options)
         body["metadata"]["name"] = name
         return self.plane.create(f"{self.path}/pods", body)
+
+    def create(self, path, body):
+        """Create an object from `manifests`, in which `$` stands for the namespace."""
+        text = json.dumps(body).replace("$", self.namespace)
+        self.plane.create(path.replace("$", self.namespace), json.loads(text))
 
     def add_job(self, name, template, **spec):
         template["spec"]["restartPolicy"] = "Never"

@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 
 from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, QUEUED, SCENARIOS
-from tests.integrations.kubernetes.site import PRIORITY_CLASSES
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import eventually, node_body
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -34,7 +34,7 @@ def is_unschedulable(pod):
 class Run:
     """One scenario in one namespace. It acts as the kubelet of its nodes."""
 
-    def __init__(self, plane, cleanup, name, *, is_gated):
+    def __init__(self, plane, system, cleanup, name, *, is_gated):
         self.plane, self.cleanup, self.is_gated = plane, cleanup, is_gated
         self.name = f"{'gated' if is_gated else 'plain'}-{name}"
         self.steps, self.wanted = list(SCENARIOS[name].steps), {}
@@ -42,7 +42,9 @@ class Run:
         self.create("api/v1/namespaces", {"metadata": {"name": "$"}})
         cleanup.callback(plane.delete, f"api/v1/namespaces/{self.name}/pods", gracePeriodSeconds=0)
         self.node_count = 0
+        self.system = system
         self.deleted_node = ""
+        self.unreachable_node = ""
         self.is_autoscaled = False
         self.is_completing = False
         for options in SCENARIOS[name].nodes:
@@ -68,6 +70,21 @@ class Run:
             eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
             self.plane.create(f"{path}/{metadata['name']}/eviction", eviction)
 
+    def lose_node(self):
+        """Delete the pods of a node that no longer responds, as Kubernetes does after five minutes."""
+        node = self.unreachable_node = f"{self.name}-0"
+        taints = [{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]
+        self.plane.patch(f"api/v1/nodes/{node}", {"spec": {"taints": taints}})
+        conditions = [{"type": "Ready", "status": "Unknown"}]
+        self.plane.patch(f"api/v1/nodes/{node}/status", {"status": {"conditions": conditions}})
+        path = f"api/v1/namespaces/{self.name}/pods"
+        assert self.plane.delete(path, fieldSelector=f"spec.nodeName={node}", gracePeriodSeconds=1)[
+            "items"
+        ]
+
+    def limit_cpu(self):
+        cli(self.system, f"quota set {self.name} cpu=12")
+
     def autoscale(self):
         self.is_autoscaled = True
 
@@ -76,7 +93,8 @@ class Run:
 
     def has_unfinished_job(self):
         jobs = self.plane.get(f"apis/batch/v1/namespaces/{self.name}/jobs")["items"]
-        return not all("completionTime" in job["status"] for job in jobs)
+        # A Job gets no completion time while a pod lingers on an unreachable node.
+        return any(job["status"].get("succeeded") != job["spec"]["completions"] for job in jobs)
 
     def _scale_up(self, pods):
         """Keep an empty node for each unschedulable pod, as the Cluster Autoscaler does.
@@ -122,7 +140,11 @@ class Run:
         return False
 
     def _observe(self, metadata, node, phase):
-        self.seen.add(metadata["uid"])
+        # A Job that is suspended again deletes its gated pods, which loses no work.
+        if node:
+            self.seen.add(metadata["uid"])
+        if node == self.unreachable_node:
+            return
         # Kubernetes collects the pods of a deleted node, but only after a minute.
         if "deletionTimestamp" in metadata or phase == "Failed" or node == self.deleted_node:
             self.plane.remove_pod(self.name, metadata["name"])
@@ -162,7 +184,7 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
             plane.create(PRIORITY_CLASSES, {"metadata": {"name": f"value{value}"}, "value": value})
             cleanup.callback(plane.delete, f"{PRIORITY_CLASSES}/value{value}")
         pairs = {
-            name: [Run(plane, cleanup, name, is_gated=each) for each in (False, True)]
+            name: [Run(plane, system, cleanup, name, is_gated=each) for each in (False, True)]
             for name in SCENARIOS
         }
         runs = [run for pair in pairs.values() for run in pair]
@@ -184,4 +206,5 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
         assert gated.running == plain.running, name
         assert SCENARIOS[name].holds(gated.nodes), (name, gated.nodes, plain.nodes)
         assert len(gated.seen - gated.alive) <= len(plain.seen - plain.alive), name
+        assert len(gated.seen) <= len(plain.seen), name
         assert gated.is_charged, name

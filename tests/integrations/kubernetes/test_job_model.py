@@ -17,10 +17,13 @@ from tools.support.kubernetes.plane import container
 LABELLED = {"labels": {naming.QUEUE_LABEL: "true"}}
 
 
-def job(metadata=LABELLED, status=None, pod=None, group="train", **spec):
+def job(metadata=LABELLED, status=None, pod=None, group="train", labels=None, size="", **spec):
     names = {"namespace": "team", "name": "train", "uid": "0123456789"}
     template = {
-        "metadata": {"labels": {naming.GROUP_LABEL: group} if group else {}},
+        "metadata": {
+            "labels": {naming.GROUP_LABEL: group, **(labels or {})} if group else {},
+            "annotations": {naming.GROUP_SIZE_ANNOTATION: size} if size else {},
+        },
         "spec": {"schedulingGates": [{"name": naming.GATE}], "containers": [], **(pod or {})},
     }
     body = {
@@ -101,14 +104,43 @@ def test_unusable_minimum_is_reported(min_size, group):
     assert naming.MIN_SIZE_ANNOTATION in job(metadata, group=group, parallelism=4).pod.problem
 
 
-def test_quota_usage_includes_defaults_and_overhead():
+@pytest.mark.parametrize(
+    ("template", "is_own"),
+    [
+        ({"group": "other-1234abcd", "labels": {naming.OWN_GROUP_LABEL: "other-1234abcd"}}, True),
+        ({"group": "edited", "labels": {naming.OWN_GROUP_LABEL: "other-1234abcd"}}, False),
+        ({"group": "train-1234abcd", "size": "4"}, True),
+        ({"group": "train-20250101", "size": "5"}, False),
+    ],
+    ids=["marked", "edited", "from-an-older-release", "shared"],
+)
+def test_copy_of_a_job_does_not_take_the_generated_group_for_a_named_one(template, is_own):
+    assert job(parallelism=4, completions=8, **template).minimum == is_own
+
+
+@pytest.mark.parametrize(
+    ("suspend", "group", "size"), [(False, "train-1234abcd", 2), (True, "train-01234567", 4)]
+)
+def test_generated_group_is_replaced_once_the_template_can_change(suspend, group, size):
+    pod = job(group="train-1234abcd", size="2", parallelism=4, suspend=suspend).pod
+    assert (naming.parse_agent(pod.group).name, pod.group_size) == (group, size)
+
+
+@pytest.mark.parametrize(
+    ("fields", "may_back_off"),
+    [({}, False), ({"status": {"failed": 1}}, True), ({"podFailurePolicy": {"rules": []}}, True)],
+)
+def test_back_off_is_expected_after_any_failure_that_the_status_may_omit(fields, may_back_off):
+    assert job(**fields).may_back_off == may_back_off
+
+
+def test_quota_usage_includes_defaults():
     defaults = ContainerDefaults({"cpu": "1", "memory": "1k"}, {"memory": "2k"})
     containers = [{"name": "a", "resources": {"limits": {"cpu": "3"}}}, {"name": "b"}]
-    runtime = {"overhead": {"cpu": "250m", "ephemeral-storage": "1"}}
-    spec = add_defaults({"containers": containers}, [defaults], runtime)
+    spec = add_defaults({"containers": containers}, [defaults])
     amounts = measure_quota_usage(spec).amounts
-    assert amounts["requests.cpu"] == 4_250
-    assert amounts["limits.cpu"] == 3_250
+    assert amounts["requests.cpu"] == 4_000
+    assert amounts["limits.cpu"] == 3_000
     assert amounts["memory"] == 2_000_000
     assert amounts["limits.memory"] == 4_000_000
     assert amounts["limits.ephemeral-storage"] == 0

@@ -8,6 +8,7 @@ from tests.integrations.kubernetes.jobs import (
     has_condition,
     job_path,
     queue_job,
+    running_jobs,
     set_quota_owner,
     terminating,
 )
@@ -22,10 +23,6 @@ POLICY_BINDINGS = "apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpo
 
 def is_suspended(site, name):
     return site.plane.get(job_path(site, name))["spec"]["suspend"]
-
-
-def running_jobs(site):
-    return {name.rpartition("-")[0] for name in site.placed()}
 
 
 def test_job_larger_than_its_quota_runs_in_part(site):

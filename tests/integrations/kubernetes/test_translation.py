@@ -129,6 +129,8 @@ def test_pod_priority_maps_to_a_priority_level(value, name):
         {"priority": "critical"},
         {"api_quota": "1", "API-Quota": "2"},
         {"group-size": "2"},
+        {"duration": "soon"},
+        {"duration": "-1h"},
     ],
     ids=lambda notes: ascii(notes)[:30],
 )
@@ -142,6 +144,30 @@ def test_a_custom_kind_comes_from_a_provider():
     licensed = pod(notes={"custom.matlab": "2"})
     assert licensed.resources["matlab"] == 2_000
     assert "matlab" not in licensed.node_resources
+
+
+def test_the_pod_slot_does_not_count_against_the_limit_on_kinds():
+    others = {"ephemeral-storage": "1Gi", "example.com/nic": 1}
+    notes = {"api_quota": "1", "db_connections": "1", "query_capacity": "1"}
+    large = pod(containers=[container(cpu=1, memory="1Gi", gpu=1, **others)], notes=notes)
+    assert len(command(large).demand) == 8
+
+
+def test_an_annotation_names_the_duration():
+    assert command(pod(notes={"duration": "1h30m"})).duration_ms == 5_400_000
+
+
+@pytest.mark.parametrize(("seconds", "is_abandoned"), [(29, False), (31, True)])
+def test_a_terminating_pod_is_charged_for_as_long_as_by_a_resource_quota(seconds, is_abandoned):
+    deletion = {"deletionTimestamp": "1970-01-01T00:10:00Z", "deletionGracePeriodSeconds": 30}
+    assert pod(metadata=deletion, nodeName="n").is_abandoned(600 + seconds) == is_abandoned
+
+
+@pytest.mark.parametrize(("changed", "has_been_ready"), [("10:00", False), ("15:00", True)])
+def test_a_pod_that_lost_its_readiness_has_been_ready(changed, has_been_ready):
+    ready = {"type": "Ready", "status": "False", "lastTransitionTime": f"2025-01-01T00:{changed}Z"}
+    status = {"startTime": "2025-01-01T00:10:00Z", "conditions": [ready]}
+    assert member("a", nodeName="n", status=status).has_been_ready == has_been_ready
 
 
 def test_the_longest_name_gives_a_valid_agent_id():

@@ -11,11 +11,13 @@ from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.jobs import Jobs
 from tests.doc_examples import code_blocks
 from tests.integrations.kubernetes.jobs import (
+    add_budget,
     await_resource_quota,
     finish,
     has_condition,
     job_path,
     queue_job,
+    running_jobs,
     set_quota_owner,
     terminating,
 )
@@ -101,10 +103,7 @@ def test_a_disruption_budget_keeps_a_job_running(site):
     site.await_agreement(1)
     (name,) = site.placed()
     site.set_phase(name, "Running")
-    budgets = f"apis/policy/v1/namespaces/{site.namespace}/poddisruptionbudgets"
-    spec = {"minAvailable": 1, "selector": {"matchLabels": {"job-name": "train"}}}
-    site.plane.create(budgets, {"metadata": {"name": "keep"}, "spec": spec})
-    eventually(lambda: site.plane.get(f"{budgets}/keep")["status"].get("currentHealthy"))
+    add_budget(site, "train", minimum=1, allowed=0)
     site.add_pod("urgent", **URGENT)
     site.await_event(name, "EvictionBlocked")
     assert not site.plane.get(job_path(site, "train"))["spec"]["suspend"]
@@ -131,15 +130,18 @@ def test_a_job_that_is_created_unsuspended_is_adopted_or_queued(site):
     cli(site.system, f"quota set {site.namespace} cpu=2")
     queue_job(site, "first", 2, suspend=False, completions=3)
     site.await_agreement(2)
-    assert len(site.pods()) == 2
+    done, survivor = site.placed()
+    site.set_phase(done, "Succeeded")
+    site.await_agreement(2)
+    assert survivor in site.placed()
+    assert len(site.pods()) == 3
     queue_job(site, "second", 2, suspend=False)
     assert "exceeded quota" in site.await_event("second", "Queued")
     eventually(lambda: has_condition(site, "second", "Suspended"))
-    eventually(lambda: site.remove(*terminating(site)) or len(site.pods()) == 2)
-    for running in (1, 2):
-        finish(site)
-        site.await_agreement(running)
-    assert all(name.startswith("second") for name in site.placed())
+    eventually(lambda: site.remove(*terminating(site)) or len(site.pods()) == 3)
+    finish(site)
+    site.await_agreement(2)
+    assert running_jobs(site) == {"second"}
 
 
 def test_a_job_is_charged_for_what_admission_adds_to_its_pods(site):

@@ -111,6 +111,7 @@ class ControlPlane:
                 --service-account-signing-key-file=server-key.pem
                 --feature-gates=SizeBasedListCostEstimate=false,MutatingAdmissionPolicy=true
                 --runtime-config=admissionregistration.k8s.io/v1beta1=true
+                --enable-admission-plugins=ExtendedResourceToleration
                 --disable-admission-plugins=TaintNodesByCondition
                 --requestheader-client-ca-file=front-proxy-ca.pem
                 --requestheader-allowed-names=front-proxy-client

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -48,6 +49,15 @@ def kubernetes(
             "and a group is requeued.",
         ),
     ] = 60.0,
+    ready_timeout: Annotated[
+        float | None,
+        typer.Option(
+            metavar="DURATION",
+            parser=seconds_parser(1.0),
+            help="Time after which a Job is requeued if too few of its bound pods have become ready. "
+            "Default: never.",
+        ),
+    ] = None,
     headroom: Annotated[
         list[str] | None,
         typer.Option(
@@ -86,7 +96,15 @@ def kubernetes(
             cluster = await identify_cluster(api)
             await client.usage.utilization()
             recorder = Recorder(api)
-            scheduling = Scheduling(client, api, recorder, cluster, bind_timeout, amounts)
+            scheduling = Scheduling(
+                client,
+                api,
+                recorder,
+                cluster,
+                bind_timeout=bind_timeout,
+                ready_timeout=ready_timeout or math.inf,
+                headroom=amounts,
+            )
             components: list[Component] = [
                 recorder,
                 scheduling,

@@ -40,17 +40,33 @@ REQUESTS_MAX: Final = 32
 """Requests in flight, besides watches. etcd commits concurrent writes together."""
 WATCH_SECONDS: Final = 120
 """The server ends a watch after this long, so a longer silence means that the connection is dead."""
+ATTEMPTS_MAX: Final = 4
+"""Attempts at a request that the server postpones with `Retry-After`."""
+RETRY_AFTER_MAX_SECONDS: Final = 60
+_BUDGET_CAUSE: Final = b'"DisruptionBudget"'
+_BUSY: Final = (
+    HTTPStatus.TOO_MANY_REQUESTS,
+    HTTPStatus.BAD_GATEWAY,
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    HTTPStatus.GATEWAY_TIMEOUT,
+)
 _METADATA_ONLY: Final = (
     "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json"
 )
 
 
 class ApiError(RaftallocError):
-    """A request failed. `status` is the HTTP status, or 0 if there was no response."""
+    """A request failed.
 
-    def __init__(self, status: int, message: str) -> None:
+    Attributes:
+        status: The HTTP status, or 0 if there was no response.
+        is_transient: Whether the server was unreachable or busy, and so has not judged the request.
+    """
+
+    def __init__(self, status: int, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
         self.status = status
+        self.is_transient = is_busy or not status
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +177,6 @@ class Api:
             response = await self._send(request, stream=True)
             try:
                 if not response.is_success:
-                    await response.aread()
                     self._client.raise_for_status(response)  # type: ignore[no-untyped-call]
                 partial_line = b""
                 async for chunk in response.aiter_bytes():
@@ -187,6 +202,20 @@ class Api:
             return msgspec.json.decode(response.content, type=Object)
 
     async def _send(self, request: BasicRequest, *, stream: bool) -> httpx2.Response:
+        """Send a request, again if the server asks for that. The body of an error is read."""
+        for _ in range(ATTEMPTS_MAX):
+            response = await self._send_once(request, stream=stream)
+            if response.is_success:
+                break
+            await response.aread()
+            delay = response.headers.get("Retry-After", "")
+            if not (delay.isdecimal() and _is_busy(response)):
+                break
+            # This also follows the last attempt, so that the caller's own retry is not too early.
+            await asyncio.sleep(min(float(delay), RETRY_AFTER_MAX_SECONDS))
+        return response
+
+    async def _send_once(self, request: BasicRequest, *, stream: bool) -> httpx2.Response:
         # httpx parses a complete URL once, but a path with parameters three times.
         url = f"{self.server.rstrip('/')}/{request.url}"
         if request.params:
@@ -206,10 +235,18 @@ class Api:
             # The message of a 422 already lists its causes.
             details = [] if is_invalid else [cause.message for cause in causes or ()]
             message = " ".join(filter(None, [error.status.message, *details]))
-            raise ApiError(error.response.status_code, message) from None
+            is_busy = _is_busy(error.response)
+            raise ApiError(error.response.status_code, message, is_busy=is_busy) from None
         except (httpx2.HTTPError, OSError, msgspec.DecodeError, exceptions.ConfigError) as error:
             problem = str(error) or type(error).__name__
             raise ApiError(0, f"no usable response from {self.server}: {problem}") from None
+
+
+def _is_busy(response: httpx2.Response) -> bool:
+    """Return whether an error is due to load. Disruption budgets and webhooks also refuse with 429."""
+    if _BUDGET_CAUSE in response.content or b"denied the request" in response.content:
+        return False
+    return response.status_code in _BUSY or "Retry-After" in response.headers
 
 
 def _load_config(paths: str) -> tuple[Any, Object]:

@@ -101,9 +101,9 @@ class Cache(Generic[T]):
             listed.update((object_key(body), self._project(body)) for body in page["items"])
             self._version = page["metadata"]["resourceVersion"]
         for key in self.items.keys() - listed.keys():
-            self._store(key, None)
+            self.store(key, None)
         for key, value in listed.items():
-            self._store(key, value)
+            self.store(key, value)
         self.lists += 1
         self.problem = ""
         self.synced.set()
@@ -114,11 +114,12 @@ class Cache(Generic[T]):
             async for kind, body in events:
                 self._version = body["metadata"]["resourceVersion"]
                 if kind == "DELETED":
-                    self._store(object_key(body), None)
+                    self.store(object_key(body), None)
                 elif kind != "BOOKMARK":
-                    self._store(object_key(body), self._project(body))
+                    self.store(object_key(body), self._project(body))
 
-    def _store(self, key: str, new: T | None) -> None:
+    def store(self, key: str, new: T | None) -> None:
+        """Replace a value, and notify the listeners if it differs."""
         old = self.items.get(key)
         if new is None:
             self.items.pop(key, None)

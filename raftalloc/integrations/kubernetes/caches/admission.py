@@ -1,4 +1,4 @@
-"""Follow the LimitRanges, RuntimeClasses and ResourceQuotas, which decide what becomes of a new pod."""
+"""Follow the LimitRanges and ResourceQuotas, which decide whether a new pod is created."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object
 
 _LIMIT_RANGES: Final = Resource("api/v1", "limitranges")
-_RUNTIME_CLASSES: Final = Resource("apis/node.k8s.io/v1", "runtimeclasses")
 
 
 class Admission:
@@ -23,16 +22,14 @@ class Admission:
         self._limit_ranges = NamespaceIndex(
             Cache(api, _LIMIT_RANGES, admission.project_limit_range)
         )
-        self._runtime_classes = Cache(api, _RUNTIME_CLASSES, admission.project_runtime_class)
         self.quotas = NamespaceIndex(Cache(api, RESOURCE_QUOTAS, admission.project_resource_quota))
-        self._caches = (self._limit_ranges.cache, self._runtime_classes, self.quotas.cache)
+        self._caches = (self._limit_ranges.cache, self.quotas.cache)
 
     def apply(self, template: Object) -> Object:
-        """Return a pod with the defaults of its namespace and its RuntimeClass."""
+        """Return a pod with the defaults of its namespace."""
         spec = template["spec"]
         limit_ranges = self._limit_ranges.of(template["metadata"]["namespace"])
-        runtime = self._runtime_classes.items.get(spec.get("runtimeClassName", ""))
-        return {**template, "spec": admission.add_defaults(spec, limit_ranges, runtime)}
+        return {**template, "spec": admission.add_defaults(spec, limit_ranges)}
 
     async def synced(self) -> None:
         for cache in self._caches:

@@ -6,6 +6,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.events import CANCELLED, DEADLINE
+from raftalloc.core.model.rejections import ALREADY_ENDED, NOT_WAITING, UNKNOWN_ALLOCATION
+from raftalloc.errors import Rejected
 from raftalloc.integrations.kubernetes.model.naming import parse_agent
 from raftalloc.integrations.kubernetes.runtime.follower import Follower
 
@@ -17,6 +20,8 @@ if TYPE_CHECKING:
 _EVENT_TYPES: Final = (
     "Granted", "Queued", "Ended", "Withdrawn", "Resized", "Preempting", "Spared", "Migrating", "Stayed",
 )  # fmt: skip
+_WITHDRAWN: Final = (CANCELLED, DEADLINE)
+"""The end reasons of requests that were never granted."""
 _IDS_MAX: Final = 10_000
 
 
@@ -24,7 +29,10 @@ class AllocationCache:
     """The allocations and pending requests that this principal has in the cluster's workflow.
 
     Events are not interpreted. Each only names an ID, whose current value is then read. `add` and
-    `forget` apply the controller's own calls at once, ahead of their events.
+    `end` apply the controller's own calls at once, ahead of their events.
+
+    Attributes:
+        inherited: The IDs of the allocations that a load has found, whose history is unknown.
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
@@ -39,6 +47,7 @@ class AllocationCache:
         """By the kind of agent: "pod" or "group"."""
         self._forgotten: set[int] = set()
         """The IDs that this controller ended, until no read in flight can still return them."""
+        self.inherited: set[int] = set()
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
         """The log index up to which the watch has been applied."""
@@ -53,16 +62,16 @@ class AllocationCache:
         return self._by_id.get(allocation_id)
 
     def of(self, agent: str) -> list[Allocation]:
-        return self._look_up(self._by_agent.get(agent, ()))
+        return self._collect(self._by_agent.get(agent, ()))
 
     def on(self, node: str) -> list[Allocation]:
-        return self._look_up(self._by_node.get(node, ()))
+        return self._collect(self._by_node.get(node, ()))
 
     def victims(self, preemptor: int) -> list[Allocation]:
-        return self._look_up(self._by_preemptor.get(preemptor, ()))
+        return self._collect(self._by_preemptor.get(preemptor, ()))
 
     def of_groups(self) -> list[Allocation]:
-        return self._look_up(self._by_kind.get("group", ()))
+        return self._collect(self._by_kind.get("group", ()))
 
     async def read(self, agent: str = "") -> list[Allocation]:
         """Read the current allocations of one agent, or of all, from the cluster."""
@@ -75,10 +84,47 @@ class AllocationCache:
         if index > self._index and allocation.id not in self._by_id:
             self._store(allocation.id, allocation)
 
-    def forget(self, allocation_id: int) -> None:
-        """Drop an allocation that has just been ended, even if a read in flight still finds it."""
-        self._forgotten.add(allocation_id)
-        self._store(allocation_id, None)
+    async def end(self, allocation: Allocation) -> bool:
+        """Release an allocation or cancel a request. Return whether this call ended it."""
+        allocator = self._client.allocator
+        agent = allocation.agent_id
+        is_ended = True
+        try:
+            if allocation.state == Allocation.STATE_WAITING:
+                cancel = allocator_pb2.CancelRequest(request_id=allocation.id, agent_id=agent)
+                await allocator.cancel(cancel)
+            else:
+                release = allocator_pb2.ReleaseRequest(
+                    allocation_id=allocation.id,
+                    fencing_token=allocation.fencing_token,
+                    agent_id=agent,
+                )
+                await allocator.release(release)
+        except Rejected as error:
+            if error.code == NOT_WAITING:
+                return (
+                    False  # It may have been granted meanwhile, and then its event is on the way.
+                )
+            if error.code not in (ALREADY_ENDED, UNKNOWN_ALLOCATION):
+                raise
+            is_ended = False
+        self._forgotten.add(allocation.id)  # A read in flight may still find it.
+        self._store(allocation.id, None)
+        return is_ended
+
+    async def look_up(self, allocation_id: int) -> Allocation:
+        """Read a live or ended allocation. The result is empty if that ID has no grant."""
+        try:
+            if allocation_id:
+                request = allocator_pb2.GetRequest(id=allocation_id)
+                allocation = (await self._client.allocator.get(request)).allocation
+                is_pending = allocation.state == Allocation.STATE_WAITING
+                if not is_pending and allocation.end_reason not in _WITHDRAWN:
+                    return allocation
+        except Rejected as error:
+            if error.code != UNKNOWN_ALLOCATION:
+                raise
+        return Allocation()
 
     async def _load(self) -> int:
         self._forgotten.clear()
@@ -90,6 +136,8 @@ class AllocationCache:
         for allocation_id in known_ids - current.keys():
             self._store(allocation_id, None)
         for allocation_id, allocation in current.items():
+            if allocation.fencing_token and allocation_id not in known_ids:
+                self.inherited.add(allocation_id)
             self._store(allocation_id, allocation)
         return identity.index
 
@@ -124,7 +172,7 @@ class AllocationCache:
             (self._by_kind, allocation.agent_id.partition("/")[0]),
         ]
 
-    def _look_up(self, ids: Iterable[int]) -> list[Allocation]:
+    def _collect(self, ids: Iterable[int]) -> list[Allocation]:
         return [self._by_id[allocation_id] for allocation_id in ids]
 
     def _store(self, allocation_id: int, new: Allocation | None) -> None:
@@ -136,7 +184,9 @@ class AllocationCache:
                     del index[key]
         if allocation_id in self._forgotten:
             new = None
-        if new is not None:
+        if new is None:
+            self.inherited.discard(allocation_id)
+        else:
             # A copy, because a part of a response keeps all of it in memory.
             new = Allocation.FromString(new.SerializeToString())
             self._by_id[allocation_id] = new

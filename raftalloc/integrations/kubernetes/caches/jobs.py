@@ -4,7 +4,7 @@ A suspended Job has no pods, so its request is built from *expected pods*: copie
 one for each pod that it would create if it were resumed. `Job.pod` is that template, with the Job's
 name and UID. A *group* is the agent ID under which the pods of one or more Jobs are requested together.
 
-An expected pod has the defaults of LimitRanges and RuntimeClasses, but lacks what webhooks add. So once
+An expected pod has the defaults of LimitRanges, but lacks whatever else admission adds. So once
 a Job has had a real gated pod, that *sample* corrects its expected pods, until the template changes.
 """
 
@@ -16,6 +16,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftalloc.api.v1.types_pb2 import PRIORITY_UNSPECIFIED, Priority
 from raftalloc.integrations.kubernetes.apiserver.api import JOBS, ApiError, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.admission import Admission
@@ -145,8 +146,7 @@ class Jobs:
             del self._by_group[old.pod.group][old.pod.uid]
             if not self._by_group[old.pod.group]:
                 del self._by_group[old.pod.group]
-            is_same_template = new and replace(old.pod, version=new.pod.version) == new.pod
-            if not is_same_template:
+            if not (new and _is_same_template(old.pod, new.pod)):
                 self._samples.pop(old.pod.uid, None)
         if new:
             self._by_uid[new.pod.uid] = new
@@ -182,6 +182,17 @@ class Jobs:
             if pod.owner == job.pod.uid and pod.awaits_grant:
                 self._samples[job.pod.uid] = pod
 
+    def sample_of(self, job: Job) -> Pod | None:
+        return self._samples.get(job.pod.uid)
+
+    def drop_sample(self, job: Job) -> None:
+        self._samples.pop(job.pod.uid, None)
+
+    def labelled_priority(self, pod: Pod) -> Priority.ValueType:
+        """Return the priority that the label of a pod's Job sets, or else 0."""
+        job = self.owner_of(pod)
+        return job.priority if job else PRIORITY_UNSPECIFIED
+
     def expected(self, job: Job, members: Collection[Pod]) -> list[Pod]:
         """Return an `ExpectedPod` for each pod that a Job lacks among its group's `members`."""
         own = [pod for pod in members if pod.owner == job.pod.uid]
@@ -193,20 +204,15 @@ class Jobs:
         """Yield the pod of each Job, and the number that it runs at once."""
         return ((self._predict(job), job.wanted) for job in self._by_uid.values())
 
-    def is_underestimated(self, job: Job) -> bool:
-        """Return whether a Job's real pods have turned out to need more than was predicted."""
-        predicted = self._project(job).resources
-        actual = self._predict(job).resources
-        return any(amount > predicted.get(kind, 0) for kind, amount in actual.items())
-
-    def _project(self, job: Job) -> Pod:
+    def project(self, job: Job) -> Pod:
+        """Return a Job's template with the defaults of its namespace."""
         return project_template(self.admission.apply(job.template), self._cluster)
 
     def _predict(self, job: Job) -> Pod:
         """Return a Job's expected pod: its template with all defaults, corrected by its sample."""
         priority_class = self._priority_class(job)
         pod = with_priority(
-            self._project(job), priority_class.value, may_preempt=priority_class.may_preempt
+            self.project(job), priority_class.value, may_preempt=priority_class.may_preempt
         )
         if sample := self._samples.get(job.pod.uid):
             return replace(
@@ -226,6 +232,14 @@ class Jobs:
         defaults = (candidate for candidate in classes.values() if candidate.is_default)
         default = min(defaults, default=_PriorityClass())
         return classes.get(job.priority_class, default)
+
+
+def _is_same_template(old: Pod, new: Pod) -> bool:
+    """Compare the templates of two versions of a Job, apart from the group that the controller sets."""
+    if not (old.gated and new.gated):
+        return False
+    is_same_spec = replace(old.gated, labels=new.gated.labels) == new.gated
+    return is_same_spec and (old.uid, old.resources) == (new.uid, new.resources)
 
 
 def _counts_as_present(pod: Pod, job: Job) -> bool:

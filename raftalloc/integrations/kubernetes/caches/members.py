@@ -10,6 +10,7 @@ from raftalloc.integrations.kubernetes.model import naming
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
+    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.apiserver.api import Object
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
@@ -26,6 +27,8 @@ class Members:
         """The UIDs of the pods that this controller wrote, until the watch reports the write."""
         self._departed: set[str] = set()
         """The agents whose pod is gone, until their allocations are released."""
+        self._used: dict[str, dict[int, bool]] = {}
+        """For each group, the allocations that its pods have named, and whether that pod succeeded."""
         view.pods.subscribe(self._on_pod)
         view.allocations.subscribe(lambda allocation: self._on_allocation(allocation.agent_id))
 
@@ -46,6 +49,8 @@ class Members:
                 self._departed.add(old.agent)
         if new:
             self._departed.discard(new.agent)
+            if new.group and new.allocation_id:
+                self._used.setdefault(new.group, {})[new.allocation_id] = new.has_succeeded
             for agent in filter(None, (new.agent, new.group)):
                 self._by_agent.setdefault(agent, {})[new.uid] = new
                 self._changed(agent)
@@ -58,6 +63,17 @@ class Members:
         # Failed pods need no filter: `project_pod` keeps them out of the cache.
         pods = (pod for pod in self.of(agent) if not pod.has_succeeded)
         return sorted(pods, key=lambda pod: (pod.created, pod.name))
+
+    def used(self, group: str, allocations: Iterable[Allocation]) -> dict[int, bool]:
+        """Return the IDs of those of a group's allocations that a pod has held, and whether it succeeded.
+
+        `allocations` must be all of them, because the records of any others are dropped.
+        """
+        known = self._used.pop(group, {})
+        used = {each.id: known[each.id] for each in allocations if each.id in known}
+        if used:
+            self._used[group] = used
+        return used
 
     def mark_outdated(self, pod: Pod) -> None:
         """Note that a pod has changed, unless the cache has already seen that."""
@@ -85,7 +101,7 @@ class Members:
             body = await api.get(PODS.path(subject.namespace, subject.name))
             return [body] if body else []
         # A long name may have been cut short in the agent ID, so such a pod is found by listing.
-        selectors = {}
+        selectors = {"fieldSelector": "status.phase!=Succeeded"}
         if subject.is_group:
             selectors["labelSelector"] = f"{naming.GROUP_LABEL}={subject.name}"
         pages = api.list(PODS.path(subject.namespace), selectors)

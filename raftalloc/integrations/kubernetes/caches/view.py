@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.rules import RULES_3
@@ -37,6 +38,9 @@ class View:
             client, cluster, self.nodes, self.occupancy, self.allocations
         )
         self.jobs = Jobs(api, cluster, self.pods)
+        self._reassigned: dict[str, int] = {}
+        """The allocation IDs that replace those recorded on pods, by pod UID."""
+        self.pods.subscribe(self._on_pod)
         self.pins_pods = True
         """Whether pods must be pinned to the granted node.
 
@@ -44,7 +48,21 @@ class View:
         """
 
     def project_pod(self, body: Object) -> Pod | None:
-        return project_pod(body, self.cluster, self.pods.items.get(object_key(body)))
+        pod = project_pod(body, self.cluster, self.pods.items.get(object_key(body)))
+        if pod and pod.uid in self._reassigned:
+            return replace(pod, allocation_id=self._reassigned[pod.uid])
+        return pod
+
+    def reassign(self, pod: Pod, allocation_id: int) -> None:
+        """Give a pod an allocation of its own agent, since a member's record of the lost one is immutable."""
+        current = self.pods.items.get(pod.key)
+        if current and current.uid == pod.uid:
+            self._reassigned[pod.uid] = allocation_id
+            self.pods.store(pod.key, replace(current, allocation_id=allocation_id))
+
+    def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
+        if old and (new is None or new.uid != old.uid):
+            self._reassigned.pop(old.uid, None)
 
     async def check_rules(self) -> None:
         """Stop pinning pods once the cluster's rules version has been raised."""

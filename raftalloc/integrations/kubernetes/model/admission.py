@@ -1,7 +1,7 @@
-"""Predict what the API server does to a new pod: the defaults that it adds, and its ResourceQuota usage.
+"""Predict what a new pod counts against a ResourceQuota, with the defaults of LimitRanges.
 
-A server-side dry run would also cover webhooks. But it needs the right to create pods in every
-namespace, with any service account, so the controller repeats the built-in plugins instead.
+Everything else that admission does is learned from a real pod (see `workloads.sampling`). This cannot
+be, because a pod that a ResourceQuota refuses is never created.
 """
 
 from __future__ import annotations
@@ -59,11 +59,6 @@ def project_limit_range(body: Object) -> ContainerDefaults:
     return ContainerDefaults(requests, limits)
 
 
-def project_runtime_class(body: Object) -> Object:
-    """Return the fields that a RuntimeClass adds to the spec of its pods."""
-    return {"overhead": body.get("overhead", {}).get("podFixed"), **body.get("scheduling", {})}
-
-
 def project_resource_quota(body: Object) -> ResourceQuota:
     spec = body.get("spec", {})
     status = body.get("status", {})
@@ -79,10 +74,8 @@ def project_resource_quota(body: Object) -> ResourceQuota:
     )
 
 
-def add_defaults(
-    spec: Object, limit_ranges: Iterable[ContainerDefaults] = (), runtime: Object | None = None
-) -> Object:
-    """Return a template's spec as the API server would store it for a pod."""
+def add_defaults(spec: Object, limit_ranges: Iterable[ContainerDefaults] = ()) -> Object:
+    """Return a template's spec with the default requests and limits of its containers."""
     spec = dict(spec)
     defaults = ContainerDefaults({}, {})
     for each in limit_ranges:  # The first that sets a resource wins.
@@ -91,10 +84,6 @@ def add_defaults(
         )
     for key in CONTAINER_LISTS:
         spec[key] = [_default_container(container, defaults) for container in spec.get(key, ())]
-    if runtime:
-        spec["overhead"] = runtime["overhead"]
-        spec["nodeSelector"] = spec.get("nodeSelector", {}) | runtime.get("nodeSelector", {})
-        spec["tolerations"] = [*spec.get("tolerations", ()), *runtime.get("tolerations", ())]
     return spec
 
 
@@ -134,7 +123,4 @@ def _effective_limits(spec: Object) -> Counter[str]:
         return {**holder, "resources": {"requests": holder.get("resources", {}).get("limits")}}
 
     containers = {key: list(map(as_requests, spec[key])) for key in CONTAINER_LISTS}
-    limits = effective_requests({**as_requests(spec), **containers, "overhead": None}, {})
-    # Overhead raises only the limits that are set.
-    overhead = parse_resource_list(spec.get("overhead"))
-    return Counter({name: amount + overhead[name] for name, amount in limits.items()})
+    return effective_requests({**as_requests(spec), **containers, "overhead": None}, {})

@@ -9,19 +9,21 @@ is *elastic*: it starts with the pods that fit, and outlives the loss of some. O
 
 from __future__ import annotations
 
-from contextlib import suppress
+import re
 from dataclasses import dataclass, fields, replace
-from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.api.v1 import types_pb2
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.admission import CONTAINER_LISTS, add_defaults
 from raftalloc.integrations.kubernetes.model.pods import (
     GROUP_SIZE_MAX,
     Pod,
+    parse_time,
     parse_whole_number,
     project_pod,
 )
+from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
@@ -32,8 +34,13 @@ if TYPE_CHECKING:
 _ENDING: Final = ("Complete", "Failed", "FailureTarget", "SuccessCriteriaMet")
 _CONTAINER_FIELDS: Final = ("name", "resources", "restartPolicy", "ports")
 _METADATA_FIELDS: Final = ("namespace", "name", "uid", "creationTimestamp", "resourceVersion")
-_FIRST_RETRY_SECONDS: Final = 10
-_RETRY_MAX_SECONDS: Final = 600
+PRIORITIES: Final = {
+    "low": types_pb2.PRIORITY_LOW,
+    "medium": types_pb2.PRIORITY_MEDIUM,
+    "high": types_pb2.PRIORITY_HIGH,
+    "critical": types_pb2.PRIORITY_CRITICAL,
+}
+"""The values of the priority label."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +61,8 @@ class Job:
         pod: Its pod template as a gated member of its group. `priority_class` is not applied yet.
         template: The object that `pod` was projected from, without any defaults.
         queue: The value of its queue label, or "".
-        membership: The label and annotation that put a pod in that group.
+        priority_label: The value of its priority label, or None.
+        membership: The labels and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
         may_wait_gated: Whether it has neither the queue label nor a deadline, so its pods can wait
@@ -62,7 +70,8 @@ class Job:
         wanted: The number of pods that it should run now.
         minimum: The fewest pods with which it may run, if it is elastic. Otherwise 0.
         finished: The successes and permanently failed indexes, which need no further pod.
-        retry_seconds: The Job controller's longest delay before it replaces a failed pod.
+        has_ended_pods: Whether its status counts a success or a failure.
+        may_back_off: Whether the Job controller may be delaying its next pod after a failure.
         awaits_termination: Whether a terminating pod is replaced only once it has ended.
         has_stopped: Whether the Job controller has acted on the suspension.
         queued_after: The Unix time before which it is not requested again.
@@ -73,6 +82,7 @@ class Job:
     version: str
     priority_class: str
     queue: str
+    priority_label: str | None
     membership: Object
     is_prepared: bool
     has_own_group: bool
@@ -81,12 +91,19 @@ class Job:
     minimum: int
     finished: int
     completions: int | None
-    retry_seconds: int
+    has_ended_pods: bool
+    may_back_off: bool
     awaits_termination: bool
     is_suspended: bool
     has_stopped: bool
     has_start_time: bool
     queued_after: float
+
+    @property
+    def priority(self) -> types_pb2.Priority.ValueType:
+        """The priority that its label sets, or else 0."""
+        name = find_keyword(self.priority_label, PRIORITIES)
+        return PRIORITIES[name] if name else types_pb2.PRIORITY_UNSPECIFIED
 
 
 def count_wanted(job: Job, members: Iterable[Pod]) -> int:
@@ -117,17 +134,12 @@ def project_job(body: Object, cluster: str) -> Job | None:
         wanted = max(0, min(wanted, completions - finished))
     elif finished:
         wanted = 0  # A Job without `completions` starts no pod after its first success.
-    # The group's name if the template has none. A label value has at most 63 characters.
-    own_group = f"{metadata['name'][:54]}-{metadata['uid'][:8]}"
-    size_text = pod_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION)
-    membership = {
-        "labels": {naming.GROUP_LABEL: group or own_group},
-        "annotations": {naming.GROUP_SIZE_ANNOTATION: size_text or str(wanted or 1)},
-    }
+    has_own_group = not group or _is_generated_group(body, group)
+    membership = _find_membership(body, wanted, has_own_group=has_own_group)
     has_queue_label = naming.QUEUE_LABEL in metadata.get("labels", {})
-    # The Job controller doubles its delay with each failure after the first.
-    doublings = min(max(status.get("failed", 0) - 1, 0), 10)
-    has_own_group = (group or own_group) == own_group
+    has_failed = bool(
+        status.get("failed") or status.get("uncountedTerminatedPods", {}).get("failed")
+    )
     template = _build_template(body, membership)
     pod = project_template({**template, "spec": add_defaults(template["spec"])}, cluster)
     minimum, problem = _find_minimum(body, has_own_group=has_own_group)
@@ -139,6 +151,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         version=metadata["resourceVersion"],
         priority_class=pod_spec.get("priorityClassName", ""),
         queue=metadata.get("labels", {}).get(naming.QUEUE_LABEL, ""),
+        priority_label=metadata.get("labels", {}).get(naming.PRIORITY_LABEL),
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=has_own_group,
@@ -147,13 +160,45 @@ def project_job(body: Object, cluster: str) -> Job | None:
         minimum=minimum,
         finished=finished,
         completions=completions,
-        retry_seconds=min(_FIRST_RETRY_SECONDS << doublings, _RETRY_MAX_SECONDS),
+        has_ended_pods=has_failed or bool(finished),
+        # The status omits the failures that a policy ignores, but they cause a back-off too.
+        may_back_off=has_failed or "podFailurePolicy" in spec,
         awaits_termination=spec.get("podReplacementPolicy") == "Failed",
         is_suspended=spec.get("suspend", False),
         has_stopped="Suspended" in conditions and not status.get("active"),
         has_start_time="startTime" in status,
-        queued_after=_parse_time(metadata.get("annotations", {}).get(naming.QUEUED_ANNOTATION, "")),
+        queued_after=parse_time(metadata.get("annotations", {}).get(naming.QUEUED_ANNOTATION, "")),
     )
+
+
+def _is_generated_group(body: Object, group: str) -> bool:
+    """Return whether the controller put a group in a Job's template, or in one that it was copied from."""
+    metadata = body["metadata"]
+    template_metadata = body["spec"]["template"]["metadata"]
+    if group in (_own_group(metadata), template_metadata["labels"].get(naming.OWN_GROUP_LABEL)):
+        return True
+    # Releases before 0.5.0 left no mark. Their groups had the Job's name, and no room for other pods.
+    has_form = re.fullmatch(f"{re.escape(metadata['name'][:54])}-[0-9a-f]{{8}}", group)
+    size_text = template_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION, "")
+    is_alone = parse_whole_number(size_text) <= body["spec"].get("parallelism", 1)
+    return bool(has_form) and is_alone and naming.has_queue_label(metadata)
+
+
+def _own_group(metadata: Object) -> str:
+    return f"{metadata['name'][:54]}-{metadata['uid'][:8]}"  # A label has at most 63 characters.
+
+
+def _find_membership(body: Object, wanted: int, *, has_own_group: bool) -> Object:
+    template_metadata = body["spec"]["template"].get("metadata", {})
+    group = template_metadata.get("labels", {}).get(naming.GROUP_LABEL)
+    size_text = template_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION)
+    if group and has_own_group and body["spec"].get("suspend"):
+        group = size_text = None  # They are from an earlier start, and the next one replaces them.
+    labels = {naming.GROUP_LABEL: group or _own_group(body["metadata"])}
+    if has_own_group:
+        labels[naming.OWN_GROUP_LABEL] = labels[naming.GROUP_LABEL]
+    annotations = {naming.GROUP_SIZE_ANNOTATION: size_text or str(wanted or 1)}
+    return {"labels": labels, "annotations": annotations}
 
 
 def _find_minimum(body: Object, *, has_own_group: bool) -> tuple[int, str]:
@@ -187,8 +232,8 @@ def _is_queued(body: Object, *, is_prepared: bool) -> bool:
     controller suspended it, and any other Job must have no controlling owner but a CronJob.
     """
     metadata = body["metadata"]
-    if (label := metadata.get("labels", {}).get(naming.QUEUE_LABEL)) is not None:
-        return bool(label.lower() != "false")
+    if naming.QUEUE_LABEL in metadata.get("labels", {}):
+        return naming.has_queue_label(metadata)
     if body["spec"].get("suspend"):
         return is_prepared and naming.QUEUED_ANNOTATION in metadata.get("annotations", {})
     owners = [owner for owner in metadata.get("ownerReferences", ()) if owner.get("controller")]
@@ -202,12 +247,6 @@ def _count_finished(status: Object) -> int:
         first, _, last = span.partition("-")
         count += int(last or first) - int(first) + 1
     return count + len(status.get("uncountedTerminatedPods", {}).get("succeeded", ()))
-
-
-def _parse_time(text: str) -> float:
-    with suppress(ValueError, OverflowError):
-        return datetime.fromisoformat(text).timestamp()
-    return 0.0
 
 
 def _build_template(body: Object, membership: Object) -> Object:

@@ -10,16 +10,26 @@ allocations for one Kubernetes cluster share a workflow ID. An agent ID identifi
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.core.model import node_layers
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 DOMAIN: Final = "raftalloc.io/"
 GATE: Final = f"{DOMAIN}allocation"
 GROUP_LABEL: Final = f"{DOMAIN}group"
+OWN_GROUP_LABEL: Final = f"{DOMAIN}own-group"
+"""Repeats a group label that the controller chose, which a copy of the Job must not inherit."""
 GROUP_SIZE_ANNOTATION: Final = f"{DOMAIN}group-size"
 MIN_SIZE_ANNOTATION: Final = f"{DOMAIN}min-size"
 QUEUE_LABEL: Final = f"{DOMAIN}queue"
+PRIORITY_LABEL: Final = f"{DOMAIN}priority"
+DURATION_ANNOTATION: Final = f"{DOMAIN}duration"
+UNTRACKED_ANNOTATION: Final = f"{DOMAIN}untracked"
+"""Marks a pod whose `JOB_FINALIZER` the controller has removed."""
+JOB_FINALIZER: Final = "batch.kubernetes.io/job-tracking"
 QUEUED_ANNOTATION: Final = f"{DOMAIN}queued-after"
 ALLOCATION_ANNOTATION: Final = f"{DOMAIN}allocation-id"
 TOKEN_ANNOTATION: Final = f"{DOMAIN}fencing-token"
@@ -46,6 +56,11 @@ class Subject(NamedTuple):
     @property
     def is_group(self) -> bool:
         return self.kind == "group"
+
+
+def has_queue_label(metadata: Mapping[str, Any]) -> bool:
+    """Return whether an object asks to be queued."""
+    return bool(metadata.get("labels", {}).get(QUEUE_LABEL, "false").lower() != "false")
 
 
 def cluster_name(system_namespace_uid: str) -> str:

@@ -66,7 +66,7 @@ def repelled_pods(namespace: str, spec: Object) -> tuple[PodSelector, ...]:
     return tuple(
         PodSelector(
             () if "namespaceSelector" in term else tuple(term.get("namespaces") or [namespace]),
-            _parse_label_selector(term["labelSelector"]),
+            parse_label_selector(term["labelSelector"]),
         )
         for term in spec.get("affinity", {}).get("podAntiAffinity", {}).get(REQUIRED, ())
         if "labelSelector" in term
@@ -75,11 +75,11 @@ def repelled_pods(namespace: str, spec: Object) -> tuple[PodSelector, ...]:
 
 def project_service(body: Object) -> PodSelector | None:
     """Return the selector of a Service, whose pods kube-scheduler spreads."""
-    requirements = _parse_label_selector({"matchLabels": body["spec"].get("selector", {})})
+    requirements = parse_label_selector({"matchLabels": body["spec"].get("selector", {})})
     return PodSelector((body["metadata"]["namespace"],), requirements) if requirements else None
 
 
-def _parse_label_selector(selector: Object) -> tuple[Requirement, ...]:
+def parse_label_selector(selector: Object) -> tuple[Requirement, ...]:
     labels = selector.get("matchLabels", {})
     expressions = selector.get("matchExpressions", ())
     return (

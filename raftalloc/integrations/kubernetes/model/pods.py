@@ -14,17 +14,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.core.model.custom_kinds import is_custom_kind
-from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, kind_scope
+from raftalloc.core.model.quantities import BASE_KINDS, KINDS_PER_REQUEST_MAX, PROVIDER, kind_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import membership, naming, placement_rules
 from raftalloc.integrations.kubernetes.model.node_filter import parse_selector, parse_tolerations
 from raftalloc.integrations.kubernetes.model.quantities import (
     GPU_RESOURCES,
+    POD_SLOTS,
     parse_resource_list,
     rounding_bytes,
     to_amounts,
@@ -33,6 +36,7 @@ from raftalloc.values.keywords import suggest
 from raftalloc.values.kinds import find_kind
 from raftalloc.values.quantities import parse_amount
 from raftalloc.values.text import quote
+from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -53,9 +57,12 @@ _OTHER_ANNOTATIONS: Final = (
     naming.GROUP_SIZE_ANNOTATION,
     naming.ALLOCATION_ANNOTATION,
     naming.TOKEN_ANNOTATION,
+    naming.DURATION_ANNOTATION,
+    naming.UNTRACKED_ANNOTATION,
 )
 """The pod annotations in raftalloc's domain that do not request a resource."""
 _WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+_CLOCK_SKEW_SECONDS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,29 @@ class Gated:
 
 
 @dataclass(frozen=True, slots=True)
+class Deletion:
+    """A pod's termination.
+
+    Attributes:
+        grace_ends_at: The Unix time at which its grace period ends.
+        is_preemption: Whether kube-scheduler deleted it for another pod.
+    """
+
+    grace_ends_at: float
+    grace_seconds: int
+    is_preemption: bool
+
+    @property
+    def requested_at(self) -> float:
+        return self.grace_ends_at - self.grace_seconds
+
+    @property
+    def charged_until(self) -> float:
+        """A ResourceQuota charges for one more grace period (`QuotaV1Pod` in Kubernetes)."""
+        return self.grace_ends_at + max(self.grace_seconds, _CLOCK_SKEW_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
 class Pod:
     """A pod that uses a node or waits for one.
 
@@ -105,8 +135,11 @@ class Pod:
         priority: The value of its PriorityClass.
         nominated: The node on which kube-scheduler is preempting for it, or "".
         repels: The pods that its required anti-affinity keeps away.
-        deletion_time: The end of its termination grace period, or "".
-        lacks_gate: Whether it is unmanaged, although its annotations ask for resources.
+        deletion: The times of its termination, or None if it is not being deleted.
+        lacks_gate: Whether it is unmanaged, although its labels or annotations ask for raftalloc.
+        duration_ms: The duration that its annotation requests, or 0.
+        is_untracked: Whether its Job would not count its end, because it lacks the Job's finalizer.
+        has_been_ready: Whether it is a group member that is ready, or was before.
     """
 
     namespace: str
@@ -125,14 +158,29 @@ class Pod:
     gated: Gated | None
     allocation_id: int
     unschedulable: str
-    is_deleting: bool
     has_succeeded: bool
     requests: Mapping[str, int]
     priority: int
     nominated: str
     repels: tuple[placement_rules.PodSelector, ...]
-    deletion_time: str
+    deletion: Deletion | None
     lacks_gate: bool
+    duration_ms: int
+    is_untracked: bool
+    has_been_ready: bool
+
+    @property
+    def key(self) -> str:
+        """The pod's key in the cache."""
+        return f"{self.namespace}/{self.name}"
+
+    @property
+    def is_deleting(self) -> bool:
+        return self.deletion is not None
+
+    def is_abandoned(self, now: float) -> bool:
+        """Return whether it has been terminating for so long that Kubernetes no longer charges it."""
+        return self.deletion is not None and now >= self.deletion.charged_until
 
     @property
     def node_resources(self) -> dict[str, int]:
@@ -178,7 +226,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     node = spec.get("nodeName", "")
     gates = [gate["name"] for gate in spec.get("schedulingGates", ())]
     is_gated = naming.GATE in gates
-    is_deleting = "deletionTimestamp" in metadata
+    deletion = _project_deletion(metadata, status)
     labels = metadata.get("labels", {})
     # Labels and annotations can be edited. An ungated member's group and allocation therefore come
     # from its node affinity (see `membership`) or from its last version, if either has them.
@@ -193,15 +241,20 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     group = (recorded or labels).get(naming.GROUP_LABEL, "") if is_managed else ""
     if phase == "Failed" or (phase == "Succeeded" and not group):
         return None
-    if not node and is_deleting:
+    if not node and deletion:
         return None
     requests = {**effective_requests(spec, status), "pods": 1000}  # One pod slot, in thousandths.
     resources = to_amounts(requests)
     group_size = 0
+    duration_ms = 0
     problem = ""
     try:
         if is_managed:
             resources |= parse_annotations(annotations)
+            if len(resources) > KINDS_PER_REQUEST_MAX:
+                del resources[POD_SLOTS]  # kube-scheduler enforces the node's pod limit anyway.
+            key = naming.DURATION_ANNOTATION
+            duration_ms = to_duration_ms(annotations.get(key), field=key)
             group_size = parse_whole_number(annotations.get(naming.GROUP_SIZE_ANNOTATION, ""))
         if is_gated:
             group_size = _parse_group_size(group, annotations)
@@ -230,15 +283,57 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         gated=gated,
         allocation_id=allocation_id,
         unschedulable="" if node else _scheduler_objection(status),
-        is_deleting=is_deleting,
         has_succeeded=phase == "Succeeded",
         requests=requests,
         priority=spec.get("priority", 0),
         nominated="" if node else status.get("nominatedNodeName", ""),
         repels=placement_rules.repelled_pods(namespace, spec),
-        deletion_time=metadata.get("deletionTimestamp", ""),
-        lacks_gate=not is_managed and any(map(_asks_for_resources, annotations)),
+        deletion=deletion,
+        lacks_gate=not is_managed and _asks_for_raftalloc(metadata),
+        duration_ms=duration_ms,
+        is_untracked=bool(group) and _is_untracked(metadata, phase),
+        has_been_ready=bool(group and node) and _has_been_ready(uid, status, known),
     )
+
+
+def parse_time(text: str) -> float:
+    """Return a timestamp as a Unix time, or 0 if it is invalid."""
+    with suppress(ValueError, OverflowError):
+        return datetime.fromisoformat(text).timestamp()
+    return 0.0
+
+
+def find_condition(status: Object, name: str) -> Object:
+    """Return the condition of a type, or an empty one."""
+    return next((each for each in status.get("conditions", ()) if each["type"] == name), {})
+
+
+def _project_deletion(metadata: Object, status: Object) -> Deletion | None:
+    if "deletionTimestamp" not in metadata:
+        return None
+    disruption = find_condition(status, "DisruptionTarget")
+    return Deletion(
+        grace_ends_at=parse_time(metadata["deletionTimestamp"]),
+        grace_seconds=metadata.get("deletionGracePeriodSeconds", 0),
+        is_preemption=disruption.get("reason") == "PreemptionByScheduler",
+    )
+
+
+def _is_untracked(metadata: Object, phase: str | None) -> bool:
+    if naming.JOB_FINALIZER in metadata.get("finalizers", ()):
+        return False
+    # Kubernetes itself removes the finalizer of a success that it has counted.
+    return phase != "Succeeded" or naming.UNTRACKED_ANNOTATION in metadata.get("annotations", {})
+
+
+def _has_been_ready(uid: str, status: Object, known: Pod | None) -> bool:
+    ready = find_condition(status, "Ready")
+    if ready.get("status") == "True" or (known and known.uid == uid and known.has_been_ready):
+        return True
+    # The condition is false from the start, so a later transition means that it was true.
+    started_at = parse_time(status.get("startTime", ""))
+    changed_at = parse_time(ready.get("lastTransitionTime") or "")
+    return 0 < started_at < changed_at - _CLOCK_SKEW_SECONDS
 
 
 def _remembered_membership(uid: str, known: Pod | None) -> dict[str, str]:
@@ -252,8 +347,11 @@ def _remembered_membership(uid: str, known: Pod | None) -> dict[str, str]:
     return {}
 
 
-def _asks_for_resources(annotation: str) -> bool:
-    return annotation.startswith(naming.DOMAIN) and annotation not in _OTHER_ANNOTATIONS
+def _asks_for_raftalloc(metadata: Object) -> bool:
+    if naming.has_queue_label(metadata) or naming.GROUP_LABEL in metadata.get("labels", {}):
+        return True
+    keys = metadata.get("annotations", ())
+    return any(key.startswith(naming.DOMAIN) and key not in _OTHER_ANNOTATIONS for key in keys)
 
 
 def effective_requests(spec: Object, status: Object) -> Counter[str]:
@@ -317,7 +415,7 @@ def parse_annotations(annotations: Mapping[str, str]) -> dict[str, int]:
         custom = name.removeprefix(_CUSTOM_PREFIX)
         kind = custom if custom != name and is_custom_kind(custom) else find_kind(name)
         if kind is None or not is_provided(kind):
-            known = [*_PROVIDER_KINDS, "group-size"]
+            known = [*_PROVIDER_KINDS, "group-size", "duration"]
             others = f"a subtype such as api_quota.openai or {_CUSTOM_PREFIX}KIND"
             remedy = f"{suggest(name, known)}use {', '.join(known)}, {others}"
             raise InvalidRequest(key, "is not a known annotation", remedy)
@@ -361,7 +459,7 @@ def _project_gated(
         affinity_terms=terms,
         tolerations=parse_tolerations(spec.get("tolerations", ())),
         gpu_resource=next((name for name in GPU_RESOURCES if requests.get(name)), ""),
-        priority=_priority_class(spec.get("priority", 0)),
+        priority=priority_class(spec.get("priority", 0)),
         may_preempt=spec.get("preemptionPolicy") != "Never",
         labels=metadata.get("labels", {}),
         preferred_terms=affinity.get(placement_rules.PREFERRED, []),
@@ -371,7 +469,8 @@ def _project_gated(
     )
 
 
-def _priority_class(value: int) -> types_pb2.Priority.ValueType:
+def priority_class(value: int) -> types_pb2.Priority.ValueType:
+    """Return the raftalloc priority of a Kubernetes priority value."""
     for floor, priority in _PRIORITY_FLOORS:
         if value >= floor:
             return priority
@@ -389,13 +488,13 @@ def subpriority(value: int) -> int:
 def with_priority(pod: Pod, value: int, *, may_preempt: bool) -> Pod:
     """Apply a PriorityClass to a gated pod, as the API server does when it creates one."""
     gated = pod.gated and replace(
-        pod.gated, priority=_priority_class(value), may_preempt=may_preempt
+        pod.gated, priority=priority_class(value), may_preempt=may_preempt
     )
     return replace(pod, gated=gated, priority=value)
 
 
 def _scheduler_objection(status: Object) -> str:
-    for condition in status.get("conditions", ()):
-        if (condition["type"], condition.get("reason")) == ("PodScheduled", "Unschedulable"):
-            return str(condition.get("message") or "unschedulable")
-    return ""
+    condition = find_condition(status, "PodScheduled")
+    if condition.get("reason") != "Unschedulable":
+        return ""
+    return str(condition.get("message") or "unschedulable")

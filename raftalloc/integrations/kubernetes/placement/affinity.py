@@ -101,7 +101,11 @@ class AffinityBuilder:
             # Leave the choice to kube-scheduler, but steer it away from nodes kept for others.
             siblings = self._view.allocations.of(allocation.agent_id)
             own_nodes = {node, *(sibling.node_id for sibling in siblings)}
-            term = _name_term("NotIn", restrictions.avoided - own_nodes)
+            # The term outweighs the pod's own preferences, so leave out nodes that it cannot use.
+            avoided = map(self._view.nodes.items.get, restrictions.avoided - own_nodes)
+            term = _name_term(
+                "NotIn", [each.name for each in avoided if each and each.accepts(spec)]
+            )
         # 100 is the highest weight that Kubernetes allows.
         return [{"weight": 100, "preference": term}] if term else []
 

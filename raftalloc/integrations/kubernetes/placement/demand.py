@@ -89,6 +89,7 @@ class Demand:
             constraints=first.constraints,
             count=len(specs),
             gang=len(specs) > 1,
+            duration_ms=max(pod.duration_ms for pod in self.pods),
             wait_ms=WAIT_MS,
             terms=Terms(
                 tolerations=first.tolerations,

@@ -42,10 +42,13 @@ from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, monotonic
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
+    from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.placement.prediction import Option
+    from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 
 SWEEP_SECONDS: Final = 1.0
 """The minimum time between sweeps."""
@@ -54,6 +57,8 @@ APPROVAL_SECONDS: Final = 5.0
 _PAUSE_PER_WORK: Final = 3
 """A sweep that approves nothing is followed by a pause of this many times its length."""
 _PAUSE_MAX_SECONDS: Final = 30.0
+_PROTECTIONS: Final = ("min_run", "hourly_cap")
+"""The rules by which an explanation says that victims exist, but may not be preempted yet."""
 
 
 @dataclass(slots=True)
@@ -101,19 +106,22 @@ class Handover:
     def __init__(
         self,
         view: View,
+        recorder: Recorder,
         headroom: Mapping[str, int],
-        stuck: Container[int],
+        stuck: VictimReview,
         resubmit: Callable[[str], Awaitable[None]],
     ) -> None:
         """Create the reviewer.
 
         Args:
             view: The cluster.
+            recorder: Reports the victims that cannot be evicted.
             headroom: The total amounts that may wait for an autoscaler, by kind.
             stuck: The IDs of the allocations whose pods cannot be evicted.
             resubmit: Replaces an agent's request after its approval was granted or dropped.
         """
         self._view = view
+        self._recorder = recorder
         self._headroom = headroom
         self._stuck = stuck
         self._resubmit = resubmit
@@ -232,15 +240,17 @@ class Handover:
         async with self._lock:
             if self._view.pins_pods or key in self._declined or agent in self.approvals:
                 return False
-            approval = await self._find_reason(pods, is_constrained=is_constrained)
             with suppress(InvalidRequest, Forbidden):  # The usual request reports these.
+                approval = await self._find_reason(agent, pods, is_constrained=is_constrained)
                 if approval and await self._has_quota(agent, approval):
                     self.approvals[agent] = approval
                     return True
             self._declined.add(key)
             return False
 
-    async def _find_reason(self, pods: Sequence[Pod], *, is_constrained: bool) -> Approval | None:
+    async def _find_reason(
+        self, agent: str, pods: Sequence[Pod], *, is_constrained: bool
+    ) -> Approval | None:
         """Return an approval for the first of the module's four reasons that applies, ignoring quota."""
         view = self._view
         first = pods[0]
@@ -252,7 +262,9 @@ class Handover:
         if is_hidden and not has_victims:
             return Approval(pods, "Kubernetes has room for the pod", nodes)
         if has_victims and self._preempts and (is_hidden or is_constrained):
-            return Approval(pods, "kube-scheduler may preempt for the pod", nodes)
+            if await self._may_take_victims(agent, pods, options):
+                return Approval(pods, "kube-scheduler may preempt for the pod", nodes)
+            return None
         fits_nowhere = not options or (has_victims and not self._preempts)
         if fits_nowhere and self._has_headroom(pods):
             barred = []
@@ -265,6 +277,25 @@ class Handover:
         if is_constrained and may_preempt_for_quota:
             return Approval(pods, "kube-scheduler chooses the node", nodes, must_preempt=True)
         return None
+
+    async def _may_take_victims(
+        self, agent: str, pods: Sequence[Pod], options: Sequence[Option]
+    ) -> bool:
+        """Return whether the predicted victims lack the protections that kube-scheduler would ignore."""
+        victims = [pod for option in options for pod in option.victims if pod.allocation_id]
+        if not any(option.is_hidden for option in options):
+            request = build_request(self._view, agent, build_demand(pods, has_roles=True))
+            request.terms.non_preempting = False
+            explain_request = ExplainRequest(request=request, without_estimate=True)
+            explanation = await self._view.client.allocator.explain(explain_request)
+            if any(blocker.rule in _PROTECTIONS for blocker in explanation.blockers):
+                return False
+        stuck = await self._stuck.find_stuck(victims)  # The next prediction avoids these.
+        for allocation_id, pod in stuck.items():
+            if reason := self._stuck.refusals[allocation_id]:
+                message = f"The pod would be preempted, but cannot be evicted yet: {reason}"
+                self._recorder.record(pod.reference, "EvictionBlocked", message, warning=True)
+        return not stuck
 
     def _find_nodes_with_victims(self, pods: Sequence[Pod]) -> list[str]:
         prediction = Prediction(self._view, ())
@@ -314,7 +345,7 @@ class Handover:
         """Yield the approved pods that are not bound yet, with their expected nodes or ""."""
         for approval in self.approvals.values():
             for position, pod in enumerate(approval.pods):
-                current = self._view.pods.items.get(f"{pod.namespace}/{pod.name}")
+                current = self._view.pods.items.get(pod.key)
                 if current is None or not current.node:
                     yield pod, approval.nodes[position] if approval.nodes else ""
 

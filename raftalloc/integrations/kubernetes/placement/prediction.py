@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.core.model.quantities import DEVICE_UNITS, DEVICES_PER_NODE_MAX, GPU
 from raftalloc.integrations.kubernetes.placement.demand import requirements
+from raftalloc.integrations.kubernetes.runtime.workqueue import unix_time
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
@@ -70,6 +71,7 @@ class Prediction:
         self._view = view
         self._restrictions = restrictions
         self._stuck = stuck
+        self._now = unix_time()
         self._arriving: dict[str, list[Pod]] = {}
         """The pods that are not bound yet but take up a node, by its name."""
         self._leaving: set[str] = set()
@@ -148,7 +150,8 @@ class Prediction:
 
     def _may_preempt(self, pod: Pod, other: Pod) -> bool:
         is_lower = other.priority < pod.priority and requirements(pod).may_preempt
-        return is_lower and other.allocation_id not in self._stuck
+        is_stuck = other.allocation_id in self._stuck or other.is_abandoned(self._now)
+        return is_lower and not is_stuck
 
 
 def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:

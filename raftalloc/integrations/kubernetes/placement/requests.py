@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.model.pods import subpriority
 from raftalloc.integrations.kubernetes.model.quantities import is_gpu_slice
+from raftalloc.integrations.kubernetes.placement.demand import requirements
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+    from raftalloc.api.v1.types_pb2 import Priority
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
     from raftalloc.integrations.kubernetes.placement.demand import Demand
@@ -22,6 +24,7 @@ def build_request(
 ) -> AllocateRequest:
     taints = (taint for node in view.nodes.items.values() for taint in node.taints)
     request = demand.to_request(agent, view.cluster, taints, avoided)
+    request.priority = find_priority(view, demand.pods)
     # The request itself describes the first role, and its terms list the others.
     model_fields = [request.gpu_models, *(role.gpu_models for role in request.terms.roles)]
     for model_field, pods in zip(model_fields, demand.roles, strict=True):
@@ -34,6 +37,11 @@ def build_request(
         # node. So leave preemption to kube-scheduler (see `handover`).
         request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
     return request
+
+
+def find_priority(view: View, pods: Iterable[Pod]) -> Priority.ValueType:
+    """Return the highest priority among gated pods. A Job's label replaces that of its pods."""
+    return max(view.jobs.labelled_priority(pod) or requirements(pod).priority for pod in pods)
 
 
 def _gpu_models(view: View, pod: Pod) -> list[str]:

@@ -2,28 +2,24 @@
 
 A victim is *stuck* if a disruption budget refuses its eviction, or if it does not finish terminating.
 Evicting the others would then lose their work without making space for the preemptor. So the victims
-are first evicted as a dry run, and if one is stuck, raftalloc is asked to choose others.
+are first checked together (see `disruption`), and if one is stuck, raftalloc is asked to choose others.
 """
 
 from __future__ import annotations
 
 import asyncio
-from datetime import datetime
-from itertools import compress
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import ReplaceVictimsRequest
-from raftalloc.integrations.kubernetes.apiserver.api import ApiError
-from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
-from raftalloc.integrations.kubernetes.writes import pod_actions
-from raftalloc.system import SystemClock
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Container, Mapping, Sequence
 
-    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.placement.disruption import Disruptions
 
 OVERDUE_SECONDS: Final = 15.0
 """A terminating pod counts as stuck this long after its grace period."""
@@ -38,8 +34,11 @@ _EXCLUDED_MAX: Final = 10_000
 class VictimReview:
     """Reviews sets of victims. `allocation_id in review` tests whether one was recently stuck."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, disruptions: Disruptions) -> None:
         self._view = view
+        self._disruptions = disruptions
+        self.refusals: dict[int, str] = {}
+        """The reason why the eviction of a stuck allocation's pod would be refused, by ID."""
         self._stuck_until: dict[int, float] = {}
         """The event loop time until which each allocation counts as stuck, by ID."""
         self._reviews: dict[frozenset[int], asyncio.Task[set[int]]] = {}
@@ -66,8 +65,9 @@ class VictimReview:
 
     async def _review(self, victims: dict[int, Allocation], preemptor: int) -> set[int]:
         """Return the IDs of the victims whose eviction should be tried."""
-        stuck = await self._find_stuck(victims)
-        self._remember(stuck, reviewed=victims)
+        nodes = {victim.node_id for victim in victims.values()}
+        on_nodes = (pod for node in nodes for pod in self._view.occupancy.on(node))
+        stuck = await self.find_stuck([pod for pod in on_nodes if pod.allocation_id in victims])
         if not stuck:
             return set(victims)
         # A disruption budget usually covers all the pods of an owner, so first exclude those too.
@@ -82,25 +82,21 @@ class VictimReview:
             return set()
         if await self._replace(stuck_victim, list(self._stuck_until)):
             return set()
-        # There are no other victims. A pod needs all of its victims, so only the stuck ones are
-        # retried. Any other preemptor, such as a reservation or a pool, gains from each victim.
-        # The cache has only this cluster's allocations and requests.
-        is_for_pod = self._view.allocations.get(preemptor) is not None
-        return set(stuck if is_for_pod else victims)
+        # There are no other victims. A request needs all of its victims, so none is evicted.
+        # Any other preemptor, such as a reservation or a pool, gains from each victim.
+        (request,) = await self._view.client.allocator.get_many([preemptor])
+        is_request = request is not None and request.state == Allocation.STATE_WAITING
+        return set() if is_request else set(victims)
 
-    async def _find_stuck(self, victims: dict[int, Allocation]) -> dict[int, Pod]:
-        """Return the pods that cannot leave, by allocation ID."""
-        nodes = {victim.node_id for victim in victims.values()}
-        pods = [
-            pod
-            for node in nodes
-            for pod in self._view.occupancy.on(node)
-            if pod.allocation_id in victims
-        ]
-        results = await asyncio.gather(*map(self._is_stuck, pods))
-        return {pod.allocation_id: pod for pod in compress(pods, results)}
+    async def find_stuck(self, pods: Sequence[Pod]) -> dict[int, Pod]:
+        """Remember and return those of a preemptor's victims that cannot leave, by allocation ID."""
+        blocked = await self._disruptions.find_blocked(pods)
+        stuck = {pod.allocation_id: pod for pod in pods if pod.uid in blocked or _is_overdue(pod)}
+        reasons = {allocation_id: blocked.get(pod.uid, "") for allocation_id, pod in stuck.items()}
+        self._remember(reasons, reviewed={pod.allocation_id for pod in pods})
+        return stuck
 
-    def _remember(self, stuck: Iterable[int], reviewed: Container[int]) -> None:
+    def _remember(self, reasons: Mapping[int, str], reviewed: Container[int]) -> None:
         """Record the stuck allocations, and drop the expired records and those just reviewed."""
         now = monotonic()
         self._stuck_until = {
@@ -108,7 +104,8 @@ class VictimReview:
             for allocation_id, until in self._stuck_until.items()
             if until > now and allocation_id not in reviewed
         }
-        self._stuck_until.update(dict.fromkeys(stuck, now + STUCK_SECONDS))
+        self.refusals = {key: self.refusals[key] for key in self._stuck_until} | dict(reasons)
+        self._stuck_until.update(dict.fromkeys(reasons, now + STUCK_SECONDS))
 
     async def _replace(self, victim: Allocation, excluded: list[int]) -> bool:
         """Ask raftalloc for victims outside `excluded`. Return whether that spared this one."""
@@ -120,15 +117,6 @@ class VictimReview:
         )
         return (await self._view.client.allocator.replace_victims(request)).spared
 
-    async def _is_stuck(self, pod: Pod) -> bool:
-        """Return whether a pod's termination is overdue, or a dry run of its eviction is refused."""
-        if pod.is_deleting:
-            grace_end = datetime.fromisoformat(pod.deletion_time).timestamp()
-            return SystemClock().wall_ms() / 1000 > grace_end + OVERDUE_SECONDS
-        try:
-            await pod_actions.evict(self._view.api, pod, dry_run=True)
-        except ApiError as error:
-            if not error.status:  # The API server did not respond.
-                raise
-            return True
-        return False
+
+def _is_overdue(pod: Pod) -> bool:
+    return pod.deletion is not None and unix_time() > pod.deletion.grace_ends_at + OVERDUE_SECONDS

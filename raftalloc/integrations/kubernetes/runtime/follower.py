@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 RELOAD_SECONDS: Final = 300.0
 """A restored cluster has other state but emits no event about it, so reload periodically."""
+RECONNECT_SECONDS: Final = 2.0
+"""After a longer outage, which may have been a restore, the state is loaded again at once."""
 _log = get_logger(__name__)
 
 
@@ -26,6 +28,7 @@ class Follower:
 
     Attributes:
         synced: Set after the first load.
+        loads: The number of loads so far.
         problem: The reason why the copy may be stale, or "".
     """
 
@@ -41,6 +44,7 @@ class Follower:
         self._load = load
         self._apply = apply
         self.synced = asyncio.Event()
+        self.loads = 0
         self.problem = "raftalloc has not been read yet"
 
     async def run(self) -> None:
@@ -49,6 +53,7 @@ class Follower:
         while True:
             try:
                 index = await self._load()
+                self.loads += 1
                 self.problem = ""
                 self.synced.set()
                 with suppress(TimeoutError):
@@ -63,6 +68,7 @@ class Follower:
 
     async def _watch(self, index: int) -> None:
         request = events_pb2.WatchRequest(from_index=index + 1, filter=self._events)
-        async with aclosing(self._client.events.watch(request)) as responses:
+        watch = self._client.events.watch(request, timeout=RECONNECT_SECONDS)
+        async with aclosing(watch) as responses:
             async for response in responses:
                 await self._apply(response)

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import RaftallocError
+from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -23,6 +24,11 @@ _log = get_logger(__name__)
 def monotonic() -> float:
     """Return the event loop's time, in seconds."""
     return asyncio.get_running_loop().time()
+
+
+def unix_time() -> float:
+    """Return the time that Kubernetes timestamps are compared with, in seconds."""
+    return SystemClock().wall_ms() / 1000
 
 
 def backoff_seconds(failures: int) -> float:

@@ -12,6 +12,7 @@ from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.naming import cluster_name
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.scheduling.discovery import NodeDiscovery
+from raftalloc.integrations.kubernetes.scheduling.misplaced_labels import MisplacedLabels
 from raftalloc.integrations.kubernetes.scheduling.scheduler import PodScheduler
 from raftalloc.telemetry.controller_metrics import ControllerSample
 from raftalloc.telemetry.logs import get_logger
@@ -38,8 +39,9 @@ async def identify_cluster(api: Api) -> str:
 class Scheduling:
     """The component for nodes and pods.
 
-    `bind_timeout` is the seconds that kube-scheduler has to bind an ungated pod. `headroom` is the total
-    amounts, by kind, that pods may hold while they wait for an autoscaler to add a node.
+    `bind_timeout` is the seconds that kube-scheduler has to bind an ungated pod, and `ready_timeout` the
+    seconds that a Job's bound pods have to become ready. `headroom` is the total amounts, by kind, that
+    pods may hold while they wait for an autoscaler to add a node.
     """
 
     def __init__(
@@ -48,7 +50,9 @@ class Scheduling:
         api: Api,
         recorder: Recorder,
         cluster: str,
+        *,
         bind_timeout: float,
+        ready_timeout: float,
         headroom: Mapping[str, int],
     ) -> None:
         # The view holds the caches that both parts read. Pods wait until the nodes are registered.
@@ -56,8 +60,14 @@ class Scheduling:
         self._recorder = recorder
         self._discovery = NodeDiscovery(self.view)
         self._scheduler = PodScheduler(
-            self.view, recorder, self._discovery.settled, bind_timeout, headroom
+            self.view,
+            recorder,
+            self._discovery,
+            bind_timeout=bind_timeout,
+            ready_timeout=ready_timeout,
+            headroom=headroom,
         )
+        self._labels = MisplacedLabels(api, recorder)
 
     async def run(self) -> None:
         _log.info("controller started", server=self.view.api.server, cluster=self.view.cluster)
@@ -68,7 +78,7 @@ class Scheduling:
                 "pods are pinned to their nodes, which overrides kube-scheduler",
                 remedy="upgrade every replica, then run `raftalloc admin raise-rules 3`",
             )
-        await run_components([self.view, self._discovery, self._scheduler])
+        await run_components([self.view, self._discovery, self._scheduler, self._labels])
 
     def problem(self) -> str:
         """Return the reason why pods cannot be scheduled now, or ""."""

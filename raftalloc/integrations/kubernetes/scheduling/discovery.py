@@ -26,7 +26,7 @@ from raftalloc.integrations.kubernetes.model.nodes import ATTRIBUTES_MAX, build_
 from raftalloc.integrations.kubernetes.placement.node_assignments import vacate
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.runtime.follower import Follower
-from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
+from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, unix_time
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class NodeDiscovery:
         self._registered_at: dict[str, int] = {}
         """The log index of each node's last registration, to recognize its event."""
         self.settled = asyncio.Event()
-        self.queue = WorkQueue("nodes", self._reconcile, _WORKERS)
+        self.queue = WorkQueue("nodes", self.reconcile, _WORKERS)
         events = events_pb2.EventFilter(types=_EVENT_TYPES)
         self.follower = Follower(view.client, events, self._load, self._apply)
         view.nodes.subscribe(lambda name, _old, _new: self.queue.add(name))
@@ -151,7 +151,8 @@ class NodeDiscovery:
         """Return the amounts that a bound pod uses beyond its allocation, if it has one."""
         amounts = Counter(() if pod.has_succeeded else pod.resources)
         allocation = self._view.allocations.get(pod.allocation_id)
-        if allocation and pod.owns(allocation):
+        # An abandoned pod is subtracted before its allocation ends, or its capacity would look free.
+        if allocation and pod.owns(allocation) and not pod.is_abandoned(unix_time()):
             if not (self._view.pins_pods or pod.is_deleting):
                 return Counter()  # The allocation follows the pod's node and size.
             # It does not follow a deleting pod, nor any under older rules. It covers only what it has here.
@@ -162,7 +163,7 @@ class NodeDiscovery:
     def _is_ours(self, node: fleet_pb2.Node) -> bool:
         return node.attributes.get(CLUSTER_ATTRIBUTE) == self._view.cluster
 
-    async def _reconcile(self, name: str) -> None:
+    async def reconcile(self, name: str) -> None:
         """Make raftalloc's record of a node (`registered`) match the Kubernetes node (`node`)."""
         try:
             registered = await find_node(self._view.client, name)

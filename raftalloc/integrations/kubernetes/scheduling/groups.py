@@ -1,9 +1,12 @@
 """Reconcile a pod group, and the Jobs that supply its members, with its allocations.
 
 Invariant: a group with no running member starts as a gang, with all its pods ungated together or none.
-Once a member runs, a replacement takes a *spare* allocation of the group (one that no pod owns), or
-else makes its own request as a *single*. If the group stays below its size for too long, it is
-requeued as a whole. For an elastic Job, read its minimum for the group's size.
+If it later stays below its size for too long, it is requeued as a whole. For an elastic Job, read its
+minimum for the group's size.
+
+A *spare* allocation is one of the group's that no pod owns. Invariant: an allocation serves one pod,
+unless that pod is lost from a running rigid group, whose replacement then takes it. Every other pod is
+new work: while a member runs, it makes its own request as a *single*.
 
 A Job's missing pods are requested as *expected* pods, copies of its template (`Job.pod`) that have the
 Job's UID. So a suspended Job waits like a group of gated pods. Once it is resumed, its real pods take
@@ -16,6 +19,7 @@ those allocations. For a Job with a parallelism of 2:
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -28,6 +32,7 @@ from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
 from raftalloc.integrations.kubernetes.workloads.quota_room import Need, QuotaRoom
+from raftalloc.integrations.kubernetes.workloads.sampling import Sampler
 from raftalloc.integrations.kubernetes.writes import job_actions
 
 if TYPE_CHECKING:
@@ -49,6 +54,10 @@ INCOMPLETE_SECONDS: Final = 10.0
 """A waiting Job that creates none of its missing pods for this long may be short of ResourceQuota."""
 QUOTA_LAG_SECONDS: Final = 5.0
 """A granted Job waits this long for room in a ResourceQuota, whose usage lags behind the pods."""
+CREATION_SECONDS: Final = 10.0
+"""A Job has this much longer than the bind timeout to replace a pod."""
+BACK_OFF_MAX_SECONDS: Final = 600.0
+"""The Job controller's longest delay before it creates a pod after failures."""
 _RECHECK_SECONDS: Final = 0.5
 
 
@@ -82,7 +91,12 @@ class GroupScheduler:
     """Starts gangs, keeps allocations for replacements, and suspends Jobs while they wait."""
 
     def __init__(
-        self, view: View, members: Members, requester: Requester, requeuer: Requeuer
+        self,
+        view: View,
+        members: Members,
+        requester: Requester,
+        requeuer: Requeuer,
+        ready_timeout: float,
     ) -> None:
         self._view = view
         self._jobs = view.jobs
@@ -90,6 +104,8 @@ class GroupScheduler:
         self._requester = requester
         self._queue = requester.queue
         self._requeuer = requeuer
+        self._ready_timeout = ready_timeout
+        self._sampler = Sampler(view)
         self._singles: dict[str, set[str]] = {}
         """For each group, the UIDs of the members that make their own request."""
         self._since: dict[str, dict[Hashable, float]] = {}
@@ -112,16 +128,39 @@ class GroupScheduler:
         by_id = {allocation.id: allocation for allocation in allocations}
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
-        if running := [pod for pod in pods if self._is_running(pod, by_id)]:
-            await self._maintain(group, running)
-        else:
+        running = [pod for pod in pods if self._is_running(pod, by_id)]
+        if not running:
             self._set_singles(group, [])
+        is_current = await self._release_used(group, is_running=bool(running))
+        if running:
+            await self._maintain(group, running)
+        elif is_current:
             await self._start(group)
         self._since[agent] = group.since
         self._room.update(agent, claim=group.claim, wait=group.unmet_need)
         if not (pods or jobs):
             del self._since[agent]
             del self._singles[agent]
+
+    async def _release_used(self, group: _Group, *, is_running: bool) -> bool:
+        """Release and drop the spare allocations that may serve no other pod. Return False to retry."""
+        agent = group.agent
+        has_succeeded = self._members.used(agent, group.allocations)
+        used_ids = set(has_succeeded)
+        if any(job.has_ended_pods for job in group.jobs):
+            # A pod may have come and gone while no controller ran.
+            used_ids.update(
+                self._view.allocations.inherited.intersection(each.id for each in group.spare)
+            )
+        used = [allocation for allocation in group.spare if allocation.id in used_ids]
+        if used and is_running and not any(job.minimum for job in group.jobs):
+            closed = (await self._view.restrictions.read(group.pods[0].namespace)).closed
+            used = [each for each in used if has_succeeded.get(each.id) or each.node_id in closed]
+        ended_ids = {allocation.id for allocation in used}
+        group.spare = [each for each in group.spare if each.id not in ended_ids]
+        group.allocations = [each for each in group.allocations if each.id not in ended_ids]
+        is_final = all(map(has_succeeded.get, ended_ids))
+        return await self._requester.release(agent, used, is_final=is_final)
 
     def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
         """Return the real and expected pods that lack only a grant, oldest first. Report invalid Jobs."""
@@ -172,9 +211,12 @@ class GroupScheduler:
 
     def _timeout(self, group: _Group) -> float:
         """Return the time to wait for a missing pod."""
-        # Kubernetes itself delays the replacement of a Job's failed pod by up to this long.
-        retry_seconds = max((job.retry_seconds for job in group.jobs), default=0)
-        return self._requeuer.bind_timeout + retry_seconds
+        timeout = self._requeuer.bind_timeout
+        owners = {pod.owner for pod in group.waiting if isinstance(pod, ExpectedPod)}
+        # Only the Job controller knows its back-off, which is over once the pods exist.
+        if any(job.may_back_off and job.pod.uid in owners for job in group.jobs):
+            return timeout + BACK_OFF_MAX_SECONDS
+        return timeout + (CREATION_SECONDS if group.jobs else 0)
 
     # Before a group runs
 
@@ -199,21 +241,54 @@ class GroupScheduler:
         if len(pairs) >= len(demand.essential_pods):
             await self._admit(group, pairs, len(demand.essential_pods))
             return
-        # The gang is not granted. Keep one matching request and release everything else. A new request
-        # is submitted only once nothing is spare, unless it must be first in line for what is released.
+        if group.spare or not (await self._sample(group, demand) or _is_backing_off(group)):
+            await self._request(group, demand)
+
+    async def _sample(self, group: _Group, demand: Demand) -> bool:
+        """Resume the Jobs whose real pods must be seen first. Return whether to wait for those."""
+        agent = group.agent
+        sampler = self._sampler
+        if seconds := max(map(sampler.seconds_left, group.jobs), default=0):
+            self._queue.add_after(agent, seconds)
+            return True
+        owners = {pod.owner for pod in demand.pods}
+        is_rejected = self._requester.is_rejected(agent)
+        jobs = (job for job in group.jobs if job.pod.uid in owners)
+        due = [job for job in jobs if sampler.is_due(job, is_rejected=is_rejected)]
+        if not due or self._room.find_shortage(
+            agent, self._measure(group, [job.pod for job in due])
+        ):
+            return False
+        for job in due:
+            if await sampler.start(job):
+                await self._requester.resubmit(agent)
+        return True
+
+    async def _request(self, group: _Group, demand: Demand) -> None:
+        """Keep one request for a gang that is not granted, and release everything else."""
+        agent = group.agent
+        requester = self._requester
         matching = filter(demand.is_served_by, group.spare)
         pending = sorted(matching, key=lambda request: request.id)[:1]  # The oldest keeps its rank.
         has_grant = any(allocation.state == Allocation.STATE_LIVE for allocation in group.spare)
-        keeps_turn = has_grant and any(map(self._jobs.is_underestimated, group.jobs))
+        is_mispredicted = has_grant and any(map(self._sampler.is_mispredicted, group.jobs))
+        # A Job that has not waited has no turn to keep, and must not pass those that have.
+        keeps_turn = is_mispredicted and requester.waits.is_waiting(agent)
+        submitted: list[Allocation] = []
+        # A new request is submitted only once nothing is spare, unless it must be first in line for
+        # what is released.
         if pending:
-            requester.waits.watch(agent, demand.essential_pods)
+            await requester.keep_waiting(agent, demand, pending[0])
         elif keeps_turn or not group.spare:
             key = _request_key(group)
-            await requester.submit(agent, replace(demand, key=key, keeps_turn=keeps_turn))
-        elif has_grant:
+            submitted = await requester.submit(
+                agent, replace(demand, key=key, keeps_turn=keeps_turn)
+            )
+        elif has_grant and not is_mispredicted:
             requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
         await self._release_others(group, pending)
-        await self._suspend(group, is_queued=bool(pending))
+        if not any(allocation.state == Allocation.STATE_LIVE for allocation in submitted):
+            await self._suspend(group, is_queued=bool(pending))
 
     def _still_lacks_room(self, group: _Group, demand: Demand) -> bool:
         """Return whether a group that gave up a grant for lack of ResourceQuota would have to again."""
@@ -246,6 +321,8 @@ class GroupScheduler:
             would_escape = job.pod.problem and not job.is_prepared
             if job.is_suspended or not (job.pod.uid in waiting_owners or would_escape):
                 continue
+            if not would_escape and self._requeuer.disruptions.started_pods(job):
+                continue  # They are being preempted or charged again, which decides their fate.
             missing = 0
             if job.may_wait_gated:
                 # Only expected pods have the Job's UID.
@@ -253,6 +330,8 @@ class GroupScheduler:
                 if not missing:
                     continue  # All its pods exist, and wait behind their gates.
             delay = _suspension_delay(job, is_queued=is_queued)
+            if self._sampler.is_recent(job) and not job.may_wait_gated:
+                delay = 0  # Its deadline must not run.
             if self._has_persisted(group, (job.pod.uid, missing), delay):
                 message = "The Job is suspended until its resources are granted"
                 await self._requeuer.suspend(job, "Waiting", message, warning=False)
@@ -350,12 +429,53 @@ class GroupScheduler:
         joining = [(pod, allocation) for pod, allocation in pairs if self._can_join(pod)]
         kept = [allocation for _, allocation in joining]
         kept += self._keep_for_replacements(group, pairs, running)
+        kept += await self._request_for_unmanaged(group, pairs)
         await self._release_others(group, kept)
         await self._requester.ungate_all(group.agent, joining)
         await self._resume(group, {pod.owner for pod in waiting})
         await self._adopt(group, pairs)
         if len(joining) < len(waiting) and self._is_stalled(group, running):
             message = f"A member was not replaced within {self._timeout(group):g}s"
+            await self._requeuer.requeue(group.agent, message)
+        elif group.jobs:
+            await self._check_readiness(group, running)
+
+    async def _request_for_unmanaged(self, group: _Group, pairs: Pairs) -> list[Allocation]:
+        """Request an allocation for a pod that has started without the gate. Return pending requests."""
+        paired_owners = {pod.owner for pod, _ in pairs}
+        owners = {
+            job.pod.uid
+            for job in group.jobs
+            if not all(pod.is_managed for pod in self._jobs.ungrouped(job))
+        }
+        expected = [pod for pod in group.waiting if pod.uid in owners - paired_owners]
+        if not expected or self._view.pins_pods:
+            return []
+        pending = [each for each in group.spare if each.state == Allocation.STATE_WAITING]
+        if not pending:
+            demand = build_demand(expected, has_roles=True)
+            await self._requester.submit(group.agent, replace(demand, key=_request_key(group)))
+        return pending
+
+    async def _check_readiness(self, group: _Group, running: list[Pod]) -> None:
+        """Report the bound pods that never become ready, and requeue a group that needs them."""
+        unready = [pod for pod in running if pod.node and not pod.has_been_ready]
+        report_after = min(self._requeuer.bind_timeout, self._ready_timeout)
+        late = [
+            pod for pod in unready if self._has_persisted(group, ("unready", pod.uid), report_after)
+        ]
+        for owner, pod in {pod.owner: pod for pod in reversed(late)}.items():
+            message = (
+                f"Pod {pod.name} is not ready {report_after:g}s after it was bound; see its events"
+            )
+            subjects = [job.pod for job in group.jobs if job.pod.uid == owner]
+            self._requester.report(group.agent, subjects, "NotReady", message, warning=True)
+        timeout = self._ready_timeout
+        if timeout == math.inf:
+            return
+        failed = [pod for pod in late if self._has_persisted(group, ("unready", pod.uid), timeout)]
+        if failed and len(running) - len(failed) < self._count_needed(group, running):
+            message = f"Pod {failed[0].name} was not ready within {timeout:g}s"
             await self._requeuer.requeue(group.agent, message)
 
     def _keep_for_replacements(
@@ -368,13 +488,7 @@ class GroupScheduler:
         # But an allocation that a waiting pod cannot use may hold the quota that the pod needs.
         is_every_pod_paired = len(pairs) == len(group.waiting)
         if has_other_owner and is_every_pod_paired:
-            members = self._members.of(group.agent)
-            finished_ids = {pod.allocation_id for pod in members if pod.has_succeeded}
-            candidates += [
-                allocation
-                for allocation in group.spare
-                if self._is_usable(allocation) and allocation.id not in finished_ids
-            ]
+            candidates += filter(self._is_usable, group.spare)
         timeout = self._timeout(group)
         return [
             allocation
@@ -391,14 +505,41 @@ class GroupScheduler:
 
     def _is_stalled(self, group: _Group, running: list[Pod]) -> bool:
         """Return whether survivors have held their nodes for too long without the other members."""
-        members = self._members.of(group.agent)
-        needed = count_needed([*running, *group.waiting], members, group.jobs)
+        needed = self._count_needed(group, running)
         # A terminating member on a healthy node will free its allocation for a replacement.
         leaving = sum(pod.is_deleting and self._is_open(pod.node) for pod in group.pods)
-        # As the timer's key, this restarts the timeout whenever the running members change.
-        progress = frozenset(pod.uid for pod in running)
+        # As the timer's key, this restarts the timeout whenever the running members change, and
+        # when a back-off ends.
+        timeout = self._timeout(group)
+        progress = frozenset(pod.uid for pod in running), timeout
         is_short = len(running) + leaving < needed
-        return is_short and self._has_persisted(group, progress, self._timeout(group))
+        return is_short and self._has_persisted(group, progress, timeout)
+
+    def _count_needed(self, group: _Group, running: list[Pod]) -> int:
+        """Return the number of pods that must run, allowing for peers of `running` that have succeeded.
+
+        The successors of those are new work, so their wait is no reason to end the others.
+        """
+        members = self._members.of(group.agent)
+        active = [*running, *group.waiting]
+        allocations = filter(
+            None, (self._view.allocations.get(pod.allocation_id) for pod in running)
+        )
+        first_id = min((allocation.request_id for allocation in allocations), default=math.inf)
+        peers = sum(pod.has_succeeded and pod.allocation_id >= first_id for pod in members)
+        sizes = [pod.group_size for pod in active] + [
+            job.minimum for job in group.jobs if job.minimum
+        ]
+        return min(count_needed(active, members, group.jobs), min(sizes) - peers)
+
+
+def _is_backing_off(group: _Group) -> bool:
+    """Return whether Kubernetes may be delaying the next pod of a Job, which needs no grant until then."""
+    if len(group.jobs) != 1 or not all(isinstance(pod, ExpectedPod) for pod in group.waiting):
+        return False
+    (job,) = group.jobs
+    is_started = job.is_prepared and not (job.is_suspended or job.may_wait_gated)
+    return is_started and job.may_back_off and 1 in (job.minimum, job.wanted)
 
 
 def _suspension_delay(job: Job, *, is_queued: bool) -> float:

@@ -11,18 +11,20 @@ import asyncio
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import allocator_pb2, queue_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
 from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
-from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
+from raftalloc.integrations.kubernetes.model.jobs import PRIORITIES, ExpectedPod
+from raftalloc.integrations.kubernetes.model.naming import PRIORITY_LABEL, QUEUE_LABEL
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
-from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements
+from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements, shape
 from raftalloc.integrations.kubernetes.placement.handover import Handover, can_preempt
-from raftalloc.integrations.kubernetes.placement.requests import build_request
+from raftalloc.integrations.kubernetes.placement.requests import build_request, find_priority
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
     for_each,
@@ -30,6 +32,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
 )
 from raftalloc.integrations.kubernetes.scheduling.causes import find_unmatched_selector
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
+from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
 from raftalloc.integrations.kubernetes.writes import pod_actions
 
 if TYPE_CHECKING:
@@ -54,7 +57,6 @@ _POLICY_ERRORS: Final = (
     HTTPStatus.FORBIDDEN,
     HTTPStatus.UNPROCESSABLE_ENTITY,
 )
-_ALREADY_GONE: Final = (rejections.ALREADY_ENDED, rejections.UNKNOWN_ALLOCATION)
 
 
 class _Backoff(NamedTuple):
@@ -62,6 +64,7 @@ class _Backoff(NamedTuple):
 
     failures: int = 0
     due_at: float = 0.0
+    is_rejected: bool = False
 
 
 class Requester:
@@ -85,8 +88,9 @@ class Requester:
     ) -> None:
         self.queue = queue
         self.actions = actions
-        self.handover = Handover(view, headroom, supervisor.victims, self._resubmit)
+        self.handover = Handover(view, recorder, headroom, supervisor.victims, self.resubmit)
         self.waits = WaitReporter(view, recorder, self.handover)
+        self.tracking = Tracking(view)
         self._view = view
         self._members = members
         self._supervisor = supervisor
@@ -96,6 +100,8 @@ class Requester:
         self._affinity = AffinityBuilder(view)
         self._batch_ready: asyncio.Event | None = None
         self._backoffs: dict[str, _Backoff] = {}
+        self._labelled: dict[str, int] = {}
+        """The priority from a Job's label that each agent's request was last given, if any."""
 
     # Submitting
 
@@ -106,13 +112,17 @@ class Requester:
         """
         backoff = self._backoffs.get(agent, _Backoff())
         delay = backoff.due_at - monotonic()
+        if self._allocations.follower.problem:  # After a restore, running pods are charged first.
+            delay = max(delay, CATCH_UP_SECONDS)
         if delay > 0:
             self.queue.add_after(agent, delay)
             return []
         await self._warn_of_uncharged(demand.pods)
+        self._warn_of_ignored_priority(demand.pods)
         await self.handover.consider_early(agent, demand.essential_pods)
         avoided_nodes = self._supervisor.avoided_nodes(demand.pods)
         request = build_request(self._view, agent, demand, avoided_nodes)
+        self._note_label(agent, demand.pods)
         if approval := self.handover.approvals.get(agent):
             approval.apply(request)
         if demand.keeps_turn:
@@ -143,6 +153,8 @@ class Requester:
             self._allocations.add(allocation, response.index)
         if demand.key:
             self.back_off(agent)  # This also gives the next attempt a new key.
+        elif backoff.is_rejected:
+            self._backoffs[agent] = backoff._replace(is_rejected=False)
         return allocations
 
     async def _warn_of_uncharged(self, pods: Sequence[Pod]) -> None:
@@ -157,6 +169,43 @@ class Requester:
             if job.queue.lower() not in ("", "true", namespace) and await self._is_quota(job.queue):
                 message = f"{QUEUE_LABEL} does not select the quota {job.queue}; the Job is charged to {namespace}"
                 self._recorder.record(job.pod.reference, "QueueIsNotQuota", message, warning=True)
+
+    def _warn_of_ignored_priority(self, pods: Sequence[Pod]) -> None:
+        for pod in {pod.owner or pod.uid: pod for pod in pods}.values():
+            job = self._view.jobs.owner_of(pod)
+            if job and job.priority_label is not None:
+                if not job.priority:
+                    message = f"{PRIORITY_LABEL} is ignored; use one of {', '.join(PRIORITIES)}"
+                    self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
+            elif PRIORITY_LABEL in requirements(pod).labels:
+                message = f"{PRIORITY_LABEL} is ignored on a pod; put it on a queued Job"
+                self._recorder.record(pod.reference, "InvalidLabel", message, warning=True)
+
+    def _note_label(self, agent: str, pods: Sequence[Pod]) -> None:
+        self._labelled.pop(agent, None)
+        if priority := max(map(self._view.jobs.labelled_priority, pods)):
+            self._labelled[agent] = priority
+
+    async def keep_waiting(self, agent: str, demand: Demand, pending: Allocation) -> None:
+        """Report on a pending request, and apply a change to its Job's priority label."""
+        self.waits.watch(agent, demand.essential_pods)
+        pods = demand.pods
+        self._warn_of_ignored_priority(pods)
+        # Comparing the priorities instead would undo an operator's `queue prioritize`.
+        if max(map(self._view.jobs.labelled_priority, pods)) == self._labelled.get(agent, 0):
+            return
+        priority = find_priority(self._view, pods)
+        request = queue_pb2.PrioritizeRequest(request_id=pending.id, priority=priority)
+        try:
+            await self._view.client.queue.prioritize(request)
+        except Forbidden as error:
+            message = f"{PRIORITY_LABEL} cannot be applied: {error}"
+            self._recorder.record(pods[0].reference, "InvalidLabel", message, warning=True)
+        except (InvalidRequest, Rejected, UnknownMethod):
+            # Before rules version 5, only a new request can have another priority.
+            if priority != pending.priority:
+                await self.resubmit(agent)
+        self._note_label(agent, pods)
 
     async def _is_quota(self, name: str) -> bool:
         try:
@@ -188,21 +237,25 @@ class Requester:
         """Retry later, and let `handover` review the pods. `code` identifies repeats of the event."""
         self.actions["rejected"] += 1
         self.handover.watch(agent, demand.essential_pods)
-        failures = self.back_off(agent)
+        failures = self.back_off(agent, is_rejected=True)
         if failures > 1:  # At first, a node's update may still be on its way.
             for pod in demand.pods:
                 self._recorder.record(pod.reference, "Rejected", message, warning=True, topic=code)
 
-    def back_off(self, agent: str) -> int:
+    def is_rejected(self, agent: str) -> bool:
+        """Return whether an agent's last request was rejected."""
+        return self._backoffs.get(agent, _Backoff()).is_rejected
+
+    def back_off(self, agent: str, *, is_rejected: bool = False) -> int:
         """Delay an agent's next request, and return its number of failed ones."""
         failures = self._backoffs.get(agent, _Backoff()).failures + 1
         # 0.5 s after the first failure, doubling up to the maximum.
         delay = min(0.25 * (1 << min(failures, 10)), RETRY_MAX_SECONDS)
-        self._backoffs[agent] = _Backoff(failures, monotonic() + delay)
+        self._backoffs[agent] = _Backoff(failures, monotonic() + delay, is_rejected)
         self.queue.add_after(agent, delay)
         return failures
 
-    async def _resubmit(self, agent: str) -> None:
+    async def resubmit(self, agent: str) -> None:
         """Cancel an agent's pending request, and have it submit another without delay."""
         if agent in self._backoffs:
             self._backoffs[agent] = self._backoffs[agent]._replace(due_at=0.0)
@@ -214,6 +267,7 @@ class Requester:
     def forget(self, agent: str) -> None:
         """Drop the records of an agent that has nothing left to request."""
         self._backoffs.pop(agent, None)
+        self._labelled.pop(agent, None)
         self.waits.stop(agent)
 
     def report(
@@ -237,7 +291,9 @@ class Requester:
         if any(allocation.resources.get(kind, 0) < pod.resources[kind] for kind in kinds):
             return False
         node = self._view.nodes.items.get(allocation.node_id)  # None if the cache is behind.
-        if node is not None and not node.accepts(requirements(pod)):
+        # The request may have had tolerations from a sample that a restart has lost.
+        is_checked = node and (node.cordon_reason or not isinstance(pod, ExpectedPod))
+        if node and is_checked and not node.accepts(requirements(pod)):
             return False
         # A single pod needs an approval to go without a node. A group's may have expired.
         if allocation.node_id == UNPLACED and not (approval or pod.group):
@@ -248,6 +304,11 @@ class Requester:
     async def ungate_all(self, agent: str, pairs: Sequence[tuple[Pod, Allocation]]) -> None:
         """Ungate each pod with its allocation, and end the reports on the agent's wait."""
         has_waited = self.waits.stop(agent)
+        approval = self.handover.approvals.get(agent)
+        # kube-scheduler may preempt for these, whatever raftalloc has granted.
+        pods = [pod for pod, _ in pairs if approval or self._view.occupancy.is_constrained(pod)]
+        for pod in {shape(pod): pod for pod in pods}.values():
+            await self.tracking.prepare_victims(pod, approval.nodes if approval else ())
         await for_each(pairs, lambda pair: self._ungate(agent, *pair, has_waited=has_waited))
 
     async def _ungate(
@@ -269,6 +330,8 @@ class Requester:
         # The cached pod is now stale, whether this write or a conflicting one changed it.
         self._members.mark_outdated(pod)
         self.actions["ungated"] += is_written
+        if is_written:  # A Job's next pods must not inherit the delay.
+            self._backoffs.pop(agent, None)
         # An immediate, ordinary grant gets no event.
         if is_written and (has_waited or approval):
             place = f"on node {allocation.node_id}"
@@ -279,36 +342,26 @@ class Requester:
 
     # Releasing
 
-    async def release(self, agent: str, allocations: list[Allocation]) -> None:
-        """End allocations and pending requests, if the API server confirms the cached pods."""
+    async def release(
+        self, agent: str, allocations: list[Allocation], *, is_final: bool = False
+    ) -> bool:
+        """End allocations and pending requests. Return False if the cached pods are stale.
+
+        The API server must confirm those pods, unless `is_final` says that none can use the allocations.
+        """
         if not allocations:
-            return
+            return True
         # A stale cache could hide a pod that another instance has ungated with one of these. In either
         # case, reconcile again once the caches have caught up.
-        if await self._members.is_current(agent):
+        is_confirmed = is_final or await self._members.is_current(agent)
+        if is_confirmed:
             await for_each(allocations, self._end)
         self.queue.add_after(agent, CATCH_UP_SECONDS)
+        return is_confirmed
 
     async def _end(self, allocation: Allocation) -> None:
-        agent = allocation.agent_id
-        try:
-            if allocation.state == Allocation.STATE_WAITING:
-                cancel = allocator_pb2.CancelRequest(request_id=allocation.id, agent_id=agent)
-                await self._allocator.cancel(cancel)
-            else:
-                release = allocator_pb2.ReleaseRequest(
-                    allocation_id=allocation.id,
-                    fencing_token=allocation.fencing_token,
-                    agent_id=agent,
-                )
-                await self._allocator.release(release)
+        if await self._allocations.end(allocation):
             self.actions["released"] += 1
-        except Rejected as error:
-            if error.code == rejections.NOT_WAITING:
-                return  # It may have been granted meanwhile, and then its event is on the way.
-            if error.code not in _ALREADY_GONE:
-                raise
-        self._allocations.forget(allocation.id)
 
 
 def _to_pending(
@@ -319,6 +372,7 @@ def _to_pending(
         id=response.queued.request_id,
         state=Allocation.STATE_WAITING,
         agent_id=request.agent_id,
+        priority=request.priority,
         resources=request.resources,
         waiting_count=request.count,
     )

@@ -39,12 +39,12 @@ from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
 from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Mapping, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.scheduling.discovery import NodeDiscovery
 
 WORKERS: Final = 256
 
@@ -61,18 +61,26 @@ class PodScheduler:
         self,
         view: View,
         recorder: Recorder,
-        nodes_settled: asyncio.Event,
+        discovery: NodeDiscovery,
+        *,
         bind_timeout: float,
+        ready_timeout: float,
         headroom: Mapping[str, int],
     ) -> None:
         self.actions: Counter[str] = Counter()
         self._view = view
-        self._nodes_settled = nodes_settled
+        self._nodes_settled = discovery.settled
         self._queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self._queue.add)
         requeuer = Requeuer(view, self._members, recorder, self.actions, bind_timeout)
         self._supervisor = Supervisor(
-            view, recorder, self.actions, bind_timeout, requeuer, headroom_kinds=headroom.keys()
+            view,
+            recorder,
+            self.actions,
+            bind_timeout,
+            requeuer,
+            headroom_kinds=headroom.keys(),
+            update_node=discovery.reconcile,
         )
         self._requester = Requester(
             view,
@@ -83,8 +91,10 @@ class PodScheduler:
             actions=self.actions,
             headroom=headroom,
         )
-        self._groups = GroupScheduler(view, self._members, self._requester, requeuer)
-        self.queues = (self._queue, self._requester.waits.queue, self._requester.handover.queue)
+        requester = self._requester
+        self._groups = GroupScheduler(view, self._members, requester, requeuer, ready_timeout)
+        parts = (requester.waits, requester.handover, requester.tracking)
+        self.queues = (self._queue, *(part.queue for part in parts))
 
     async def run(self) -> None:
         await self._nodes_settled.wait()
@@ -92,6 +102,7 @@ class PodScheduler:
 
     async def _reconcile(self, agent: str) -> None:
         """Act on an agent's current pods and allocations, as in the module's table."""
+        await self._supervisor.recharger.catch_up()
         is_group = agent.startswith("group/")
         if is_group or any(pod.is_managed for pod in self._members.of(agent)):
             await self._view.check_rules()  # A raised rules version ends the pinning of pods.
@@ -153,7 +164,7 @@ class PodScheduler:
         requester = self._requester
         # `is_served_by` holds only for a pending request.
         if waiting and spare and build_demand(waiting).is_served_by(spare[0]):
-            requester.waits.watch(agent, waiting)
+            await requester.keep_waiting(agent, build_demand(waiting), spare[0])
             return
         # Another instance may have requested an allocation without a node, and be about to use it.
         if waiting and requester.handover.may_be_in_progress(agent, spare):

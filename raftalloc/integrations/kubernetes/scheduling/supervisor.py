@@ -8,6 +8,8 @@ differ, the allocation follows the pod, and the pod is evicted only if that is i
     The pod is not bound in time           free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend a Job that needs it
+    The allocation is unknown              charge the pod again
+    The pod does not finish terminating    stop charging it
 
 An allocation that frees its node moves to the placeholder `UNPLACED`. Before rules version 3 none can
 move, and pods are *pinned* to the granted node. A pinned pod that is not bound in time is discarded.
@@ -20,32 +22,37 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.core.model.events import NODE_LOST, NODE_REMOVED
+from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
     NOT_RESIZABLE,
     POOL_DEDICATED,
-    UNKNOWN_ALLOCATION,
 )
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
-from raftalloc.integrations.kubernetes.model.pods import is_provided
+from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
+from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
-from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS, monotonic
+from raftalloc.integrations.kubernetes.runtime.workqueue import (
+    CATCH_UP_SECONDS,
+    monotonic,
+    unix_time,
+)
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor
+from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
-    from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.model.pods import Deletion, Pod
     from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 
 EVICTION_RETRY_SECONDS: Final = 5.0
@@ -68,7 +75,7 @@ class Supervisor:
     """Moves and resizes allocations, and evicts pods.
 
     Each check returns the seconds until it should run again, or None if only a change needs another.
-    It never releases an allocation: that waits until the pod is gone.
+    `update_node` registers a node's current capacity.
     """
 
     def __init__(
@@ -80,6 +87,7 @@ class Supervisor:
         requeuer: Requeuer,
         *,
         headroom_kinds: Collection[str],
+        update_node: Callable[[str], Awaitable[None]],
     ) -> None:
         self._view = view
         self._recorder = recorder
@@ -87,11 +95,13 @@ class Supervisor:
         self._bind_timeout = bind_timeout
         self._requeuer = requeuer
         self._headroom_kinds = headroom_kinds
+        self._update_node = update_node
+        self.recharger = Recharger(view, recorder, update_node)
         self._unbound_since: dict[str, float] = {}
         """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
         """When raftalloc first refused to let each pod's allocation follow it, by UID."""
-        self.victims = VictimReview(view)
+        self.victims = VictimReview(view, requeuer.disruptions)
         self._avoided: dict[tuple[str, str], float] = {}
         """The time until which the pods of an owner avoid a node, by (owner, node)."""
         view.pods.subscribe(self._on_pod)
@@ -110,20 +120,67 @@ class Supervisor:
 
     async def check(self, pod: Pod, allocation: Allocation) -> float | None:
         """Check a pod that has its allocation."""
-        is_victim = allocation.state == Allocation.STATE_PREEMPTING
-        if pod.is_deleting:
-            # A terminating victim is still reviewed, so that others are chosen if it gets stuck.
-            return await self._preempt(pod, allocation) if is_victim else None
+        if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.
+            return await self.check_unallocated(pod)
+        if pod.deletion:
+            return await self._check_terminating(pod, pod.deletion, allocation)
         if allocation.state == Allocation.STATE_MIGRATING:
             message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
             return await self._evict(pod, "Evicted", message)
         is_bound_elsewhere = pod.node not in ("", allocation.node_id)
         if is_bound_elsewhere and not self._view.pins_pods:
             return await self._follow(pod, allocation)
-        if is_victim:
+        if allocation.state == Allocation.STATE_PREEMPTING:
             return await self._preempt(pod, allocation)
         delays = [await self._resize(pod, allocation), await self._await_node(pod, allocation)]
         return min(filter(None, delays), default=None)
+
+    async def _check_terminating(
+        self, pod: Pod, deletion: Deletion, allocation: Allocation
+    ) -> float | None:
+        if pod.is_abandoned(unix_time()):
+            await self._stop_charging(pod, allocation)
+            return None
+        delays: list[float | None] = [max(deletion.charged_until - unix_time(), CATCH_UP_SECONDS)]
+        if deletion.is_preemption:
+            delays.append(await self._follow_preemption(pod, deletion))
+        if allocation.state == Allocation.STATE_PREEMPTING:
+            # A terminating victim is still reviewed, so that others are chosen if it gets stuck.
+            delays.append(await self._preempt(pod, allocation))
+        return min(filter(None, delays))
+
+    async def _stop_charging(self, pod: Pod, allocation: Allocation) -> None:
+        """Free an abandoned pod's node resources. It may still run, so it keeps those of providers."""
+        smallest = {POD_SLOTS: 1}
+        has_providers = any(map(is_provided, allocation.resources))
+        is_shrunk = allocation.resources.get(POD_SLOTS) == smallest[POD_SLOTS]
+        if has_providers and (is_shrunk or self._view.pins_pods):
+            return
+        await self._update_node(pod.node)
+        # A draw from a reservation and a migrating allocation cannot shrink.
+        if has_providers and not (allocation.reservation_id or allocation.replacement_id):
+            await rebind(self._view, allocation, UNPLACED, smallest)
+        else:
+            await self._view.allocations.end(allocation)
+            self._actions["released"] += 1
+        message = "The pod is past its grace period, so its node resources are no longer charged"
+        self._recorder.record(pod.reference, "Abandoned", message, warning=True)
+
+    async def _follow_preemption(self, pod: Pod, deletion: Deletion) -> float | None:
+        """Treat a Job that has lost a pod to kube-scheduler as if raftalloc had preempted that pod."""
+        job = self._view.jobs.owner_of(pod)
+        if job is None:
+            return None
+        disruptions = self._requeuer.disruptions
+        message = "Preempted by kube-scheduler"
+        if not disruptions.stops_job(job, {pod.uid}):
+            return None
+        # Younger pods may be those of the Job's next start.
+        survivors = disruptions.started_pods(job)
+        if any(parse_time(other.created) < deletion.requested_at for other in survivors):
+            return await self._evict(pod, "Preempted", message)
+        self._recorder.record(job.pod.reference, "Preempted", message, warning=True)
+        return None
 
     async def restore_annotations(self, pod: Pod, allocations: Sequence[Allocation]) -> bool:
         """Undo an edit of the annotations that name an ungated pod's allocation.
@@ -142,26 +199,18 @@ class Supervisor:
         )
         own = next(granted, None)
         # If the named allocation was the pod's, then `own` replaced it in a migration.
-        if own and not pod.owns(await self._look_up(pod.allocation_id)):
+        if own and not pod.owns(await self._view.allocations.look_up(pod.allocation_id)):
             message = f"The pod still holds allocation {own.id}, so its annotations were restored"
-            if await pod_actions.annotate(self._view.api, pod, own):
+            is_written = await pod_actions.annotate(self._view.api, pod, own)
+            if pod.group:  # It was charged again, and its annotations do not count.
+                self._view.reassign(pod, own.id)
+            elif is_written:
                 self._recorder.record(pod.reference, "AnnotationRestored", message, warning=True)
             return True
         if pod.lacks_gate and not self._view.jobs.owner_of(pod):
-            message = f"The pod's annotations are not charged; add the scheduling gate {GATE}"
+            message = f"The pod is neither queued nor charged; add the scheduling gate {GATE}"
             self._recorder.record(pod.reference, "MissingGate", message, warning=True)
         return False
-
-    async def _look_up(self, allocation_id: int) -> Allocation:
-        """Return a live or ended allocation, or an empty one."""
-        try:
-            if allocation_id:
-                request = allocator_pb2.GetRequest(id=allocation_id)
-                return (await self._view.client.allocator.get(request)).allocation
-        except Rejected as error:
-            if error.code != UNKNOWN_ALLOCATION:
-                raise
-        return Allocation()
 
     async def _preempt(self, pod: Pod, allocation: Allocation) -> float | None:
         """Free the node of an unbound single pod, or else evict the victim once the review agrees."""
@@ -170,9 +219,13 @@ class Supervisor:
         if is_unbound_single and can_unplace:
             # Freeing its node may be all that the preemptor needs.
             await rebind(self._view, allocation, UNPLACED)
-        elif await self.victims.should_evict(allocation) and not pod.is_deleting:
-            why = describe_preemptor(self._view, pod, allocation)
-            await self._evict(pod, "Preempted", f"Preempted {why}")
+            return EVICTION_RETRY_SECONDS
+        should_evict = await self.victims.should_evict(allocation)
+        message = f"Preempted {describe_preemptor(self._view, pod, allocation)}"
+        if should_evict and not pod.is_deleting:
+            await self._evict(pod, "Preempted", message)
+        elif refusal := self.victims.refusals.get(allocation.id):
+            self._report_blocked(pod, message, refusal)
         return EVICTION_RETRY_SECONDS
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
@@ -203,16 +256,26 @@ class Supervisor:
         """
         if pod.is_deleting:
             return None
-        allocation = await self._look_up(pod.allocation_id)
+        allocation = await self._view.allocations.look_up(pod.allocation_id)
+        if not allocation.id:
+            await self.recharger.charge(pod)
+            return RESIZE_RETRY_SECONDS
         if not pod.owns(allocation):
             message = (
                 f"The pod does not hold allocation {pod.allocation_id}, and counts as unmanaged"
             )
             self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
         elif allocation.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
-            message = f"Allocation {allocation.id} ended: {allocation.end_reason}"
-            is_lost = allocation.end_reason in (NODE_REMOVED, NODE_LOST)
-            return await self._evict(pod, "Evicted", message, is_lost=is_lost)
+            reason = allocation.end_reason
+            # A Job would repeat for ever a pod that outlasts the duration which it has named.
+            has_run_out = 0 < pod.duration_ms <= allocation.ends_ms - allocation.granted_ms
+            return await self._evict(
+                pod,
+                "Evicted",
+                f"Allocation {allocation.id} ended: {reason}",
+                is_lost=reason in (NODE_REMOVED, NODE_LOST),
+                is_failure=reason == DURATION_ENDED and has_run_out,
+            )
         return None
 
     async def evict_duplicate(self, pod: Pod) -> float | None:
@@ -221,23 +284,41 @@ class Supervisor:
         return None if pod.is_deleting else await self._evict(pod, "Evicted", message)
 
     async def _evict(
-        self, pod: Pod, reason: str, message: str, *, is_lost: bool = False
+        self,
+        pod: Pod,
+        reason: str,
+        message: str,
+        *,
+        is_lost: bool = False,
+        is_failure: bool = False,
     ) -> float | None:
-        """Evict a pod or suspend its Job. If a disruption budget objects, report that and retry."""
+        """Evict a pod, or suspend a Job that needs it. If a disruption budget objects, report that.
+
+        A pod that `is_lost` with its node can be replaced, even in a rigid Job. Its end counts
+        against the Job's `backoffLimit` only if it `is_failure`.
+        """
+        api = self._view.api
+        job = None if is_failure else self._view.jobs.owner_of(pod)
+        stops_job = job and not is_lost and self._requeuer.disruptions.stops_job(job, {pod.uid})
         try:
-            if await self._requeuer.suspend_owner(pod, reason, message, is_lost=is_lost):
+            if job and (job.is_suspended or stops_job):
+                await self._requeuer.suspend(job, reason, message)
                 return EVICTION_RETRY_SECONDS
-            is_evicted = await pod_actions.evict(self._view.api, pod)
+            evict = pod_actions.evict_untracked if job else pod_actions.evict
+            is_evicted = await evict(api, pod)
         except ApiError as error:
-            if not error.status:  # The API server did not respond.
+            if error.is_transient:
                 raise
-            self._actions["eviction_blocked"] += 1
-            text = f"{message}, but the pod cannot be evicted yet: {error}"
-            self._recorder.record(pod.reference, "EvictionBlocked", text, warning=True)
+            self._report_blocked(pod, message, str(error))
             return EVICTION_RETRY_SECONDS
         if is_evicted:
             self._report_end(pod, "evicted", reason, message)
         return None
+
+    def _report_blocked(self, pod: Pod, message: str, refusal: str) -> None:
+        self._actions["eviction_blocked"] += 1
+        text = f"{message}, but the pod cannot be evicted yet: {refusal}"
+        self._recorder.record(pod.reference, "EvictionBlocked", text, warning=True)
 
     async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
         """Resize an allocation to its pod's current requests.

@@ -45,6 +45,10 @@ class WaitReporter:
         self._waiting[agent] = pods
         self._handover.watch(agent, pods)
 
+    def is_waiting(self, agent: str) -> bool:
+        """Return whether an agent has had a pending request since its pods last started."""
+        return agent in self._waiting
+
     def stop(self, agent: str) -> bool:
         """Stop reporting on an agent. Return whether its pods got an event about the wait."""
         self._waiting.pop(agent, None)

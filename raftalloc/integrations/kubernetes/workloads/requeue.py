@@ -6,15 +6,18 @@ that is requeued repeatedly waits twice as long each time, so that it does not k
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
+from raftalloc.integrations.kubernetes.placement.disruption import Disruptions
+from raftalloc.integrations.kubernetes.runtime.workqueue import unix_time
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed
 from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections import Counter
+    from collections.abc import Iterable
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.members import Members
@@ -54,20 +57,17 @@ class Requeuer:
         self._recorder = recorder
         self._actions = actions
         self.bind_timeout = bind_timeout
-        self._clock = SystemClock()
+        self.disruptions = Disruptions(view, members)
         self._delays: dict[str, _Delay] = {}
         self._in_progress: set[str] = set()
         """The groups and Job UIDs that are being requeued. Their pods are checked concurrently."""
-
-    def _now(self) -> float:
-        return self._clock.wall_ms() / 1000
 
     def delay(self, group: str) -> float:
         """Return the seconds until a requeued group may be requested again, or 0."""
         # A Job's annotation keeps its delay across restarts of the controller.
         ends = [job.queued_after for job in self._view.jobs.of(group)]
         ends.append(self._delays.get(group, _Delay()).ends_at)
-        return max(0, max(ends) - self._now())
+        return max(0, max(ends) - unix_time())
 
     async def suspend(self, job: Job, reason: str, message: str, *, warning: bool = True) -> None:
         """Suspend a Job, store its group's remaining delay on it, and record an event."""
@@ -75,42 +75,18 @@ class Requeuer:
             return
         self._in_progress.add(job.pod.uid)
         try:
-            queued_after = self._now() + self.delay(job.pod.group)
+            await self._check_budgets(self.disruptions.started_pods(job))
+            queued_after = unix_time() + self.delay(job.pod.group)
             if await job_actions.suspend(self._view.api, job, queued_after):
                 self._actions["suspended"] += 1
                 self._recorder.record(job.pod.reference, reason, message, warning=warning)
         finally:
             self._in_progress.remove(job.pod.uid)
 
-    async def suspend_owner(self, pod: Pod, reason: str, message: str, *, is_lost: bool) -> bool:
-        """Suspend a pod's Job if it cannot go on without the pod. Otherwise prepare the pod's eviction.
-
-        A pod that `is_lost` with its node can be replaced, even in a rigid Job. Either way, the pod
-        does not count as a failure of the Job.
-
-        Returns:
-            Whether nothing is left to do. If not, the caller evicts the pod.
-        """
-        job = self._view.jobs.owner_of(pod)
-        if job is None:
-            return False
-        # Suspension ignores disruption budgets, so ask with a dry run first. That raises if a
-        # budget objects, and returns False if the pod is already gone.
-        if job.is_suspended or not await pod_actions.evict(self._view.api, pod, dry_run=True):
-            return True
-        if is_lost or self._survives_without(job, pod):
-            return not await pod_actions.untrack(self._view.api, pod)
-        await self.suspend(job, reason, message)
-        return True
-
-    def _survives_without(self, job: Job, pod: Pod) -> bool:
-        """Return whether an elastic Job keeps its minimum of pods that are not being stopped."""
-        survivors = 0
-        for member in self._members.active(pod.group):
-            allocation = self._view.allocations.get(member.allocation_id)
-            is_live = allocation is not None and allocation.state == Allocation.STATE_LIVE
-            survivors += is_live and member.uid != pod.uid and not member.is_deleting
-        return 0 < job.minimum <= survivors
+    async def _check_budgets(self, pods: Iterable[Pod]) -> None:
+        """Raise the error of an eviction unless all of the pods can leave."""
+        if refusals := await self.disruptions.find_refusals(pods):
+            raise ApiError(HTTPStatus.TOO_MANY_REQUESTS, min(refusals.values()))
 
     async def requeue_unbound(self, pod: Pod, message: str) -> bool:
         """Requeue the group of a pod that was not bound in time, unless it can run without the pod."""
@@ -140,10 +116,7 @@ class Requeuer:
         """Evict the pods that no managed Job owns, and suspend the Jobs, which removes the others."""
         api = self._view.api
         jobs = self._view.jobs
-        # A disruption budget must object before any pod is ended, so try one pod of each owner.
-        bound_pod_by_owner = {pod.owner: pod for pod in pods if pod.node}
-        for pod in bound_pod_by_owner.values():
-            await pod_actions.evict(api, pod, dry_run=True)
+        await self._check_budgets(pods)
         # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
         for pod in sorted(pods, key=lambda pod: not pod.node):
             if not jobs.owner_of(pod) and await pod_actions.evict(api, pod):
@@ -156,7 +129,7 @@ class Requeuer:
         """Start a group's next delay, unless one is running, as when a failed requeue is repeated."""
         if self.delay(group):
             return
-        now = self._now()
+        now = unix_time()
         self._delays = {
             name: delay
             for name, delay in self._delays.items()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.integrations.kubernetes.apiserver.api import JOBS, PODS
 from raftalloc.integrations.kubernetes.model import naming
-from raftalloc.integrations.kubernetes.writes.pod_actions import unless_changed
+from raftalloc.integrations.kubernetes.writes.pod_actions import read, unless_changed
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.types_pb2 import Allocation
@@ -28,18 +28,16 @@ async def suspend(api: Api, job: Job, queued_after: float) -> bool:
 async def resume(api: Api, job: Job) -> bool:
     """Resume a Job, whose pods will then be gated members of its group.
 
-    A Job is *prepared* if its template has the scheduling gate and the group. Otherwise they are added
-    here. If its start time must be cleared first, this call does only that and returns False.
+    If its start time must be cleared first, this call does only that and returns False. Until then the
+    template is immutable, and `activeDeadlineSeconds` would count the time spent in the queue.
     """
-    spec: Object = {"suspend": False}
-    if not job.is_prepared:
-        if job.has_start_time:  # The template is immutable until this is cleared.
-            path = JOBS.path(job.pod.namespace, job.pod.name, "status")
-            patch = {"metadata": {"resourceVersion": job.version}, "status": {"startTime": None}}
-            await unless_changed(api.patch(path, patch))
-            return False
-        gates = {"schedulingGates": [{"name": naming.GATE}]}
-        spec["template"] = {"metadata": job.membership, "spec": gates}
+    if job.has_start_time:
+        path = JOBS.path(job.pod.namespace, job.pod.name, "status")
+        patch = {"metadata": {"resourceVersion": job.version}, "status": {"startTime": None}}
+        await unless_changed(api.patch(path, patch))
+        return False
+    gates = {"schedulingGates": [{"name": naming.GATE}]}
+    spec = {"suspend": False, "template": {"metadata": job.membership, "spec": gates}}
     return await _patch(api, job, queued_after=None, spec=spec)
 
 
@@ -49,14 +47,14 @@ async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = No
     if allocation:
         annotations[naming.ALLOCATION_ANNOTATION] = str(allocation.id)
         annotations[naming.TOKEN_ANNOTATION] = str(allocation.fencing_token)
-    path = PODS.path(pod.namespace, pod.name)
-    body = await api.get(path) or {}  # A bound pod's version is not cached.
-    current = body.get("metadata", {})
-    if current.get("uid") != pod.uid:
+    body = await read(api, pod)  # A bound pod's version is not cached.
+    if body is None:
         return False
+    current = body["metadata"]
     if allocation and naming.ALLOCATION_ANNOTATION in current.get("annotations", {}):
         return False  # It has been adopted meanwhile.
     changes = {"annotations": annotations, "resourceVersion": current["resourceVersion"]}
+    path = PODS.path(pod.namespace, pod.name)
     return await unless_changed(api.patch(path, {"metadata": job.membership | changes}))
 
 

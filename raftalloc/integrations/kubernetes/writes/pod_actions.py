@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 _CHANGED: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
+_FINISHED: Final = ("Succeeded", "Failed")
 
 
 async def ungate(api: Api, pod: Pod, allocation: Allocation, affinity: Object) -> bool:
@@ -57,11 +58,57 @@ async def evict(api: Api, pod: Pod, *, dry_run: bool = False) -> bool:
     )
 
 
+async def evict_untracked(api: Api, pod: Pod) -> bool:
+    """Like `evict`, but not as a failure of the pod's Job. If the pod stays, its result still counts."""
+    # The finalizer must go first, because the Job counts a pod as soon as it terminates.
+    if not (await evict(api, pod, dry_run=True) and await untrack(api, pod)):
+        return False
+    try:
+        return await evict(api, pod)
+    except ApiError:
+        await track(api, pod)
+        raise
+
+
+async def read(api: Api, pod: Pod) -> Object | None:
+    """Return a pod's current object, or None if it is gone."""
+    body = await api.get(PODS.path(pod.namespace, pod.name))
+    return body if body and body["metadata"]["uid"] == pod.uid else None
+
+
 async def untrack(api: Api, pod: Pod) -> bool:
-    """Keep a pod's end from counting as a failure of its Job, as Kubernetes does on a suspension."""
-    removal = {"$deleteFromPrimitiveList/finalizers": ["batch.kubernetes.io/job-tracking"]}
-    patch = {"metadata": {"uid": pod.uid, **removal}}
-    return await unless_changed(api.patch(PODS.path(pod.namespace, pod.name), patch))
+    """Keep a pod's end from counting as a failure of its Job, as Kubernetes does on a suspension.
+
+    Return False if the pod has finished, so that its result must count, or is gone.
+    """
+    while (body := await read(api, pod)) and body["status"]["phase"] not in _FINISHED:
+        if naming.JOB_FINALIZER not in body["metadata"].get("finalizers", ()):
+            return True
+        removal = {"$deleteFromPrimitiveList/finalizers": [naming.JOB_FINALIZER]}
+        if await _patch_tracking(api, body, removal, mark="true"):
+            return True
+    return False
+
+
+async def track(api: Api, pod: Pod) -> None:
+    """Undo `untrack`, unless the pod is being deleted or its Job has already counted it."""
+    while (body := await read(api, pod)) and "deletionTimestamp" not in body["metadata"]:
+        is_marked = naming.UNTRACKED_ANNOTATION in body["metadata"].get("annotations", {})
+        if body["status"]["phase"] in _FINISHED and not is_marked:
+            return
+        if await _patch_tracking(api, body, {"finalizers": [naming.JOB_FINALIZER]}, mark=None):
+            return
+
+
+async def _patch_tracking(api: Api, body: Object, change: Object, mark: str | None) -> bool:
+    current = body["metadata"]
+    metadata = {
+        "resourceVersion": current["resourceVersion"],
+        "annotations": {naming.UNTRACKED_ANNOTATION: mark},
+        **change,
+    }
+    path = PODS.path(current["namespace"], current["name"])
+    return await unless_changed(api.patch(path, {"metadata": metadata}))
 
 
 async def discard(api: Api, pod: Pod, message: str) -> bool:
