@@ -63,7 +63,13 @@ def test_next_pod_of_a_sweep_obeys(site, restriction):
     (successor,) = eventually(lambda: site.pods().keys() - {first, second})
     await_wait(site, successor)
     site.set_phase(second, "Succeeded")
-    eventually(lambda: has_condition(site, "sweep", "Suspended"))
+    # A rejected Job is suspended, whereas pods in the queue keep their turns.
+    eventually(
+        lambda: (
+            has_condition(site, "sweep", "Suspended")
+            or [state for _, state in site.states()] == [WAITING] * 2
+        )
+    )
     assert len(tokens(site)) == 2
 
 
@@ -77,6 +83,18 @@ def test_sweep_yields_to_a_higher_priority_and_has_a_token_for_each_pod(site):
     eventually(lambda: running_jobs(site) == {"sweep", "patient"})
     eventually(lambda: finish(site) or has_condition(site, "sweep", "Complete"))
     assert len(set(tokens(site))) == 5
+
+
+def test_queued_pod_keeps_its_turn_when_the_last_running_pod_of_its_sweep_ends(site):
+    site.add_node(cpu=1)
+    queue_job(site, "sweep", 2, completions=3)
+    (first,) = start_all(site, 1)
+    (second,) = eventually(lambda: site.pods().keys() - {first})
+    site.await_event(second, "Queued")
+    site.add_pod("later")
+    site.await_event("later", "Queued")
+    site.set_phase(first, "Succeeded")
+    assert eventually(site.placed).keys() == {second}
 
 
 def test_job_with_an_added_toleration_waits_suspended_and_keeps_its_deadline(site):

@@ -65,6 +65,7 @@ class Job:
         membership: The labels and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
+        has_deadline: Whether it has `activeDeadlineSeconds`.
         may_wait_gated: Whether it has neither the queue label nor a deadline, so its pods can wait
             behind their scheduling gate without the Job being suspended.
         wanted: The number of pods that it should run now.
@@ -86,6 +87,7 @@ class Job:
     membership: Object
     is_prepared: bool
     has_own_group: bool
+    has_deadline: bool
     may_wait_gated: bool
     wanted: int
     minimum: int
@@ -137,6 +139,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
     has_own_group = not group or _is_generated_group(body, group)
     membership = _find_membership(body, wanted, has_own_group=has_own_group)
     has_queue_label = naming.QUEUE_LABEL in metadata.get("labels", {})
+    has_deadline = "activeDeadlineSeconds" in spec
     has_failed = bool(
         status.get("failed") or status.get("uncountedTerminatedPods", {}).get("failed")
     )
@@ -155,7 +158,8 @@ def project_job(body: Object, cluster: str) -> Job | None:
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=has_own_group,
-        may_wait_gated=not (has_queue_label or "activeDeadlineSeconds" in spec),
+        has_deadline=has_deadline,
+        may_wait_gated=not (has_queue_label or has_deadline),
         wanted=wanted,
         minimum=minimum,
         finished=finished,

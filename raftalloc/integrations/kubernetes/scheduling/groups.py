@@ -129,10 +129,11 @@ class GroupScheduler:
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
         running = [pod for pod in pods if self._is_running(pod, by_id)]
-        if not running:
+        is_started = bool(running) or self._has_pending_single(group)
+        if not is_started:
             self._set_singles(group, [])
         is_current = await self._release_used(group, is_running=bool(running))
-        if running:
+        if is_started:
             await self._maintain(group, running)
         elif is_current:
             await self._start(group)
@@ -142,6 +143,15 @@ class GroupScheduler:
             del self._since[agent]
             del self._singles[agent]
 
+    def _has_pending_single(self, group: _Group) -> bool:
+        """Return whether a Job with a minimum of 1 has pods in the queue, which keep their turns.
+
+        A Job with a deadline is suspended instead, so that the wait does not count against it.
+        """
+        if not any(job.minimum == 1 and not job.has_deadline for job in group.jobs):
+            return False
+        return any(self._view.allocations.of(pod.agent) for pod in group.waiting)
+
     async def _release_used(self, group: _Group, *, is_running: bool) -> bool:
         """Release and drop the spare allocations that may serve no other pod. Return False to retry."""
         agent = group.agent
@@ -149,9 +159,7 @@ class GroupScheduler:
         used_ids = set(has_succeeded)
         if any(job.has_ended_pods for job in group.jobs):
             # A pod may have come and gone while no controller ran.
-            used_ids.update(
-                self._view.allocations.inherited.intersection(each.id for each in group.spare)
-            )
+            used_ids |= {each.id for each in group.spare} & self._view.allocations.inherited
         used = [allocation for allocation in group.spare if allocation.id in used_ids]
         if used and is_running and not any(job.minimum for job in group.jobs):
             closed = (await self._view.restrictions.read(group.pods[0].namespace)).closed
@@ -255,9 +263,8 @@ class GroupScheduler:
         is_rejected = self._requester.is_rejected(agent)
         jobs = (job for job in group.jobs if job.pod.uid in owners)
         due = [job for job in jobs if sampler.is_due(job, is_rejected=is_rejected)]
-        if not due or self._room.find_shortage(
-            agent, self._measure(group, [job.pod for job in due])
-        ):
+        first_pods = [job.pod for job in due]
+        if not due or self._room.find_shortage(agent, self._measure(group, first_pods)):
             return False
         for job in due:
             if await sampler.start(job):
@@ -280,10 +287,8 @@ class GroupScheduler:
         if pending:
             await requester.keep_waiting(agent, demand, pending[0])
         elif keeps_turn or not group.spare:
-            key = _request_key(group)
-            submitted = await requester.submit(
-                agent, replace(demand, key=key, keeps_turn=keeps_turn)
-            )
+            keyed = replace(demand, key=_request_key(group), keeps_turn=keeps_turn)
+            submitted = await requester.submit(agent, keyed)
         elif has_grant and not is_mispredicted:
             requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
         await self._release_others(group, pending)
@@ -434,7 +439,7 @@ class GroupScheduler:
         await self._requester.ungate_all(group.agent, joining)
         await self._resume(group, {pod.owner for pod in waiting})
         await self._adopt(group, pairs)
-        if len(joining) < len(waiting) and self._is_stalled(group, running):
+        if running and len(joining) < len(waiting) and self._is_stalled(group, running):
             message = f"A member was not replaced within {self._timeout(group):g}s"
             await self._requeuer.requeue(group.agent, message)
         elif group.jobs:
