@@ -23,6 +23,8 @@ _EVENT_TYPES: Final = (
 _WITHDRAWN: Final = (CANCELLED, DEADLINE)
 """The end reasons of requests that were never granted."""
 _IDS_MAX: Final = 10_000
+_RECONNECT_SECONDS: Final = 2.0
+"""A longer outage may have been a restore, which has no event."""
 
 
 class AllocationCache:
@@ -52,7 +54,7 @@ class AllocationCache:
         self._index = 0
         """The log index up to which the watch has been applied."""
         events = events_pb2.EventFilter(types=_EVENT_TYPES, workflow_id=cluster)
-        self.follower = Follower(client, events, self._load, self._apply)
+        self.follower = Follower(client, events, self._load, self._apply, _RECONNECT_SECONDS)
 
     def subscribe(self, listener: Callable[[Allocation], None]) -> None:
         """Call `listener` with each allocation that has been added, changed or removed."""

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 RELOAD_SECONDS: Final = 300.0
 """A restored cluster has other state but emits no event about it, so reload periodically."""
-RECONNECT_SECONDS: Final = 2.0
-"""After a longer outage, which may have been a restore, the state is loaded again at once."""
 _log = get_logger(__name__)
 
 
@@ -38,7 +36,10 @@ class Follower:
         events: events_pb2.EventFilter,
         load: Callable[[], Awaitable[int]],
         apply: Callable[[events_pb2.WatchResponse], Awaitable[None]],
+        reconnect_seconds: float | None = None,
     ) -> None:
+        """After an outage of `reconnect_seconds`, by default the client's timeout, it loads again."""
+        self._reconnect_seconds = reconnect_seconds
         self._client = client
         self._events = events
         self._load = load
@@ -68,7 +69,7 @@ class Follower:
 
     async def _watch(self, index: int) -> None:
         request = events_pb2.WatchRequest(from_index=index + 1, filter=self._events)
-        watch = self._client.events.watch(request, timeout=RECONNECT_SECONDS)
+        watch = self._client.events.watch(request, timeout=self._reconnect_seconds)
         async with aclosing(watch) as responses:
             async for response in responses:
                 await self._apply(response)

@@ -249,7 +249,7 @@ class GroupScheduler:
         if len(pairs) >= len(demand.essential_pods):
             await self._admit(group, pairs, len(demand.essential_pods))
             return
-        if group.spare or not (await self._sample(group, demand) or _is_backing_off(group)):
+        if group.spare or not (await self._sample(group, demand) or _awaits_creation(group)):
             await self._request(group, demand)
 
     async def _sample(self, group: _Group, demand: Demand) -> bool:
@@ -538,13 +538,16 @@ class GroupScheduler:
         return min(count_needed(active, members, group.jobs), min(sizes) - peers)
 
 
-def _is_backing_off(group: _Group) -> bool:
-    """Return whether Kubernetes may be delaying the next pod of a Job, which needs no grant until then."""
+def _awaits_creation(group: _Group) -> bool:
+    """Return whether a started Job that needs only one pod has yet to create it.
+
+    A grant would lie idle for as long as Kubernetes backs off, and be out of date by then.
+    """
     if len(group.jobs) != 1 or not all(isinstance(pod, ExpectedPod) for pod in group.waiting):
         return False
     (job,) = group.jobs
     is_started = job.is_prepared and not (job.is_suspended or job.may_wait_gated)
-    return is_started and job.may_back_off and 1 in (job.minimum, job.wanted)
+    return is_started and 1 in (job.minimum, job.wanted)
 
 
 def _suspension_delay(job: Job, *, is_queued: bool) -> float:

@@ -17,7 +17,7 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
 from raftalloc.core.model.node_assignments import UNPLACED
-from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected, Unavailable
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.jobs import PRIORITIES, ExpectedPod
 from raftalloc.integrations.kubernetes.model.naming import PRIORITY_LABEL, QUEUE_LABEL
@@ -110,10 +110,10 @@ class Requester:
 
         The result is empty if the request was postponed or rejected. The agent is then retried later.
         """
+        if problem := self._allocations.follower.problem:
+            raise Unavailable(problem)  # After a restore, running pods must be charged first.
         backoff = self._backoffs.get(agent, _Backoff())
         delay = backoff.due_at - monotonic()
-        if self._allocations.follower.problem:  # After a restore, running pods are charged first.
-            delay = max(delay, CATCH_UP_SECONDS)
         if delay > 0:
             self.queue.add_after(agent, delay)
             return []
