@@ -40,6 +40,7 @@ def turn_over(harness):
 
 
 def can_draw(harness, at_ms, reservation_id, **settings):
+    harness.advance_to(at_ms - 1)  # Skipping the notices would be an outage, which delays the ends.
     return (
         harness.submit_at(at_ms, allocate(reservation_id=reservation_id, **settings)).status
         == GRANTED
