@@ -5,6 +5,7 @@
 Call it from a thread, because it blocks. Check `missing_programs()` first.
 """
 
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -38,9 +39,9 @@ def timed_assignments(plane, expected):
     version = plane.get(PODS, limit=1)["metadata"]["resourceVersion"]
     params = {"watch": "true", "fieldSelector": "spec.nodeName!=", "resourceVersion": version}
 
-    def follow():
-        watch = plane.http.stream("GET", PODS, params=params, timeout=STALLED_SECONDS)
-        with suppress(httpx2.ReadTimeout), watch as response:
+    def watch_once():
+        line = ""
+        with plane.http.stream("GET", PODS, params=params, timeout=STALLED_SECONDS) as response:
             # Events are counted and not parsed, to leave the CPUs to the scheduler.
             for line in response.iter_lines():
                 assert not line.startswith('{"type":"ERROR"'), line
@@ -48,6 +49,13 @@ def timed_assignments(plane, expected):
                     times.append(time.perf_counter())
                 if len(times) >= expected:
                     return
+        assert line, "the watch ended without an event"
+        params["resourceVersion"] = json.loads(line)["object"]["metadata"]["resourceVersion"]
+
+    def follow():
+        with suppress(httpx2.ReadTimeout):
+            while len(times) < expected:  # The API server ends a watch that falls behind.
+                watch_once()
 
     with ThreadPoolExecutor(1) as thread:
         following = thread.submit(follow)
