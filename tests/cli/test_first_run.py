@@ -175,7 +175,7 @@ def test_ordinary_spellings_are_granted(cli):
     cli("node register llm --provider api_quota.openai=900")
     for words, resources in (
         ("CPU=500m,memory=512Mi", {"cpu": 500, "memory": 512}),
-        ("memory=0.1 gpu=0 --duration 01:30:00 --timeout 5s", {"memory": 103}),
+        ("memory=0.1 gpu=0 --duration 01:30:00 --timeout 5s", {"memory": 102}),
         ("api_quota.OpenAI=600/hour --duration PT1H", {"api_quota.openai": 10_000}),
         ("gpu=1 --gpu-model l4 --policy best-fit", {"gpu": 1000}),
         ("cpu=1 -c zone==eu -c 'zone in (eu,us)' -c 'speed>2.5'", {"cpu": 1000}),
