@@ -55,7 +55,7 @@ class Passer(Flag):
     SEARCH = auto()
     """Any request that searches for victims, unless the owner is overdue or backfill is off."""
     BOOKING = auto()
-    """A new reservation of any priority, unless the owner has waited long."""
+    """A new reservation, unless the owner is overdue or has a higher priority."""
 
 
 class Ending(Flag):
