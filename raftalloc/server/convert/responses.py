@@ -220,6 +220,7 @@ def ended_to_proto(allocation_id: int, record: FinishedRequest) -> types_pb2.All
         message.granted_ms = record.granted_ms
         message.expires_ms = grant.expires_ms
         message.ends_ms = grant.ends_ms
+        message.end_imposed = grant.end_imposed
     return message
 
 

@@ -76,10 +76,10 @@ def queued_job(app, count, *args, suspend=True, **options):
     return path, body
 
 
-def sweep(app, count, *args, more_tasks=2, **options):
+def sweep(app, count, *args, more_tasks=2, mode="NonIndexed", **options):
     """Return a queued Job whose minimum is 1, and that outlives a failed pod."""
     path, body = queued_job(app, count, *args, **options)
-    body["spec"] |= {"completions": count + more_tasks, "backoffLimit": 6}
+    body["spec"] |= {"completions": count + more_tasks, "backoffLimit": 6, "completionMode": mode}
     return path, body
 
 
@@ -291,6 +291,14 @@ SCENARIOS = {
     "sweep-urgent-pod": Scenario(
         ONE,
         [([sweep("a", 8)], {"a": 8}), ([pod("b", priority=5_000)], {"a": 7, "b": 1}), COMPLETE],
+    ),
+    "indexed-sweep-urgent-host-port": Scenario(
+        ONE,
+        [
+            ([sweep("a", 3, 2, mode="Indexed")], {"a": 3}),
+            ([pod("b", 4, port=80, priority=5_000)], {"a": 2, "b": 1}),
+            COMPLETE,
+        ],
     ),
     "sweep-of-many-waves": Scenario(ONE, [([sweep("a", 3, 4, more_tasks=5)], {"a": 2}), COMPLETE]),
     "sweep-added-toleration": Scenario(

@@ -93,8 +93,9 @@ class Run:
 
     def has_unfinished_job(self):
         jobs = self.plane.get(f"apis/batch/v1/namespaces/{self.name}/jobs")["items"]
-        # A Job gets no completion time while a pod lingers on an unreachable node.
-        return any(job["status"].get("succeeded") != job["spec"]["completions"] for job in jobs)
+        if self.unreachable_node:  # A Job gets no completion time while a pod lingers there.
+            return any(job["status"].get("succeeded") != job["spec"]["completions"] for job in jobs)
+        return any("completionTime" not in job["status"] for job in jobs)
 
     def _scale_up(self, pods):
         """Keep an empty node for each unschedulable pod, as the Cluster Autoscaler does.

@@ -19,7 +19,7 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.manifests import MOUNT, ZONE, volume
-from tests.integrations.kubernetes.site import WAITING, cli
+from tests.integrations.kubernetes.site import WAITING, Site, cli
 from tools.support.kubernetes.plane import container, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -83,6 +83,37 @@ def test_sweep_yields_to_a_higher_priority_and_has_a_token_for_each_pod(site):
     eventually(lambda: running_jobs(site) == {"sweep", "patient"})
     eventually(lambda: finish(site) or has_condition(site, "sweep", "Complete"))
     assert len(set(tokens(site))) == 5
+
+
+def test_sweep_shares_its_node_with_another_namespace(site):
+    other = Site(site.plane, site.system, site.plane.add_namespace(f"{site.namespace}-other"))
+    site.add_node(cpu=2)
+    queue_job(site, "sweep", 2, completions=20)
+    first, _ = start_all(site, 2)
+    try:
+        queue_job(other, "sweep", 2, completions=20, pod={"select": {"site": site.namespace}})
+        other.await_event("sweep", "Queued")
+        site.set_phase(first, "Succeeded")
+        other.await_agreement(1)
+        site.await_agreement(1)
+    finally:
+        site.plane.delete(job_path(other), propagationPolicy="Background")
+        eventually(lambda: other.remove(*other.pods()) or not other.allocations())
+        site.plane.delete(other.path)
+
+
+def test_sweep_without_the_gate_loses_only_the_pod_that_has_no_grant(site):
+    site.add_node()
+    queue_job(site, "sweep", 2, completions=9, suspend=False)
+    first, survivor = start_all(site, 2)
+    cli(site.system, f"quota set {site.namespace} cpu=1")
+    site.set_phase(first, "Succeeded")
+    assert survivor not in eventually(lambda: terminating(site))
+    assert not site.plane.get(job_path(site, "sweep"))["spec"]["suspend"]
+    cli(site.system, f"quota set {site.namespace} cpu=0")
+    site.set_phase(survivor, "Succeeded")
+    eventually(lambda: site.events("sweep", "Waiting") or site.events("sweep", "Requeued"))
+    assert "failed" not in job_status(site, "sweep")
 
 
 def test_queued_pod_keeps_its_turn_when_the_last_running_pod_of_its_sweep_ends(site):
@@ -168,7 +199,11 @@ def test_annotation_replaces_the_default_duration_and_an_overrun_is_a_failure(si
     (allocation,) = site.allocations()
     assert allocation.ends_ms - allocation.granted_ms == 9 * 3_600_000
     queue_job(site, "short", 1, pod={"annotations": {"duration": "5s"}})
+    eventually(lambda: site.placed().keys() - {"long"})
+    cli(site.system, f"quota set {site.namespace} --default-duration 5s")
+    queue_job(site, "default", 1)
     eventually(lambda: job_status(site, "short").get("failed"))
+    eventually(lambda: job_status(site, "default").get("failed"))
 
 
 def test_pod_on_a_dead_node_keeps_only_its_provider_resources(site):
@@ -273,9 +308,11 @@ def test_job_that_never_becomes_ready_is_reported_and_requeued(site):
     assert "is not ready" in site.await_event("stuck", "NotReady")
     assert not terminating(site)
     site.system.kill_controller()
-    site.system.start("--ready-timeout", "1s")
-    assert "was not ready within 1s" in site.await_event("stuck", "Requeued")
-    eventually(lambda: len(terminating(site)) == 2)
-    assert not site.is_deleting(healthy)
-    site.system.kill_controller()
-    site.system.start()
+    try:
+        site.system.start("--ready-timeout", "1s")
+        assert "was not ready within 1s" in site.await_event("stuck", "Requeued")
+        eventually(lambda: len(terminating(site)) == 2)
+        assert not site.is_deleting(healthy)
+    finally:
+        site.system.kill_controller()
+        site.system.start()

@@ -185,6 +185,9 @@ class Jobs:
     def sample_of(self, job: Job) -> Pod | None:
         return self._samples.get(job.pod.uid)
 
+    def set_sample(self, job: Job, pod: Pod) -> None:
+        self._samples[job.pod.uid] = pod
+
     def drop_sample(self, job: Job) -> None:
         self._samples.pop(job.pod.uid, None)
 
@@ -198,17 +201,17 @@ class Jobs:
         own = [pod for pod in members if pod.owner == job.pod.uid]
         present = sum(_counts_as_present(pod, job) for pod in own)
         missing = count_wanted(job, own) - present
-        return [self._predict(job)] * missing
+        return [self.predict(job)] * missing
 
     def all_expected(self) -> Iterator[tuple[Pod, int]]:
         """Yield the pod of each Job, and the number that it runs at once."""
-        return ((self._predict(job), job.wanted) for job in self._by_uid.values())
+        return ((self.predict(job), job.wanted) for job in self._by_uid.values())
 
     def project(self, job: Job) -> Pod:
         """Return a Job's template with the defaults of its namespace."""
         return project_template(self.admission.apply(job.template), self._cluster)
 
-    def _predict(self, job: Job) -> Pod:
+    def predict(self, job: Job) -> Pod:
         """Return a Job's expected pod: its template with all defaults, corrected by its sample."""
         priority_class = self._priority_class(job)
         pod = with_priority(

@@ -45,10 +45,14 @@ class Occupancy:
 
     def is_constrained(self, pod: Pod) -> bool:
         """Return whether a gated pod is subject to rules that raftalloc does not model."""
+        return pod.gated is not None and (pod.gated.has_constraints or self.may_conflict(pod))
+
+    def may_conflict(self, pod: Pod) -> bool:
+        """Return whether other pods may keep a gated pod off a node that has room for it."""
         if pod.gated is None:
             return False
         labels = pod.gated.labels
-        return pod.gated.has_constraints or any(
+        return pod.gated.has_pod_rules or any(
             selector.matches(pod.namespace, labels) for selector in self._repelled
         )
 

@@ -62,6 +62,7 @@ class Job:
         template: The object that `pod` was projected from, without any defaults.
         queue: The value of its queue label, or "".
         priority_label: The value of its priority label, or None.
+        was_labelled: Whether a pending request of the Job has ever had that label's priority.
         membership: The labels and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
@@ -71,6 +72,7 @@ class Job:
         wanted: The number of pods that it should run now.
         minimum: The fewest pods with which it may run, if it is elastic. Otherwise 0.
         finished: The successes and permanently failed indexes, which need no further pod.
+        completed_indexes: The indexes that have succeeded, as in "1,3-5".
         has_ended_pods: Whether its status counts a success or a failure.
         may_back_off: Whether the Job controller may be delaying its next pod after a failure.
         awaits_termination: Whether a terminating pod is replaced only once it has ended.
@@ -84,6 +86,7 @@ class Job:
     priority_class: str
     queue: str
     priority_label: str | None
+    was_labelled: bool
     membership: Object
     is_prepared: bool
     has_own_group: bool
@@ -93,6 +96,7 @@ class Job:
     minimum: int
     finished: int
     completions: int | None
+    completed_indexes: str
     has_ended_pods: bool
     may_back_off: bool
     awaits_termination: bool
@@ -106,6 +110,10 @@ class Job:
         """The priority that its label sets, or else 0."""
         name = find_keyword(self.priority_label, PRIORITIES)
         return PRIORITIES[name] if name else types_pb2.PRIORITY_UNSPECIFIED
+
+    def has_completed(self, index: str) -> bool:
+        number = parse_whole_number(index)
+        return any(number in span for span in _parse_indexes(self.completed_indexes))
 
 
 def count_wanted(job: Job, members: Iterable[Pod]) -> int:
@@ -155,6 +163,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         priority_class=pod_spec.get("priorityClassName", ""),
         queue=metadata.get("labels", {}).get(naming.QUEUE_LABEL, ""),
         priority_label=metadata.get("labels", {}).get(naming.PRIORITY_LABEL),
+        was_labelled=naming.LABELLED_ANNOTATION in metadata.get("annotations", {}),
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=has_own_group,
@@ -164,6 +173,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         minimum=minimum,
         finished=finished,
         completions=completions,
+        completed_indexes=status.get("completedIndexes", ""),
         has_ended_pods=has_failed or bool(finished),
         # The status omits the failures that a policy ignores, but they cause a back-off too.
         may_back_off=has_failed or "podFailurePolicy" in spec,
@@ -244,12 +254,16 @@ def _is_queued(body: Object, *, is_prepared: bool) -> bool:
     return is_prepared and all(owner["kind"] == "CronJob" for owner in owners)
 
 
+def _parse_indexes(text: str) -> list[range]:
+    """Parse a list such as "1,3-5"."""
+    spans = (span.partition("-") for span in text.split(",") if span)
+    return [range(int(first), int(last or first) + 1) for first, _, last in spans]
+
+
 def _count_finished(status: Object) -> int:
-    """Count the successes, and the indexes that failed permanently, which are listed as "1,3-5"."""
+    """Count the successes, and the indexes that failed permanently."""
     count: int = status.get("succeeded", 0)
-    for span in filter(None, status.get("failedIndexes", "").split(",")):
-        first, _, last = span.partition("-")
-        count += int(last or first) - int(first) + 1
+    count += sum(map(len, _parse_indexes(status.get("failedIndexes", ""))))
     return count + len(status.get("uncountedTerminatedPods", {}).get("succeeded", ()))
 
 

@@ -33,18 +33,25 @@ class PodSelector(NamedTuple):
 
 def has_constraints(spec: Object) -> bool:
     """Return whether a node may refuse the pod for a reason that raftalloc does not model."""
+    return bool(
+        has_pod_rules(spec)
+        or spec.get("resourceClaims")
+        or spec.get("schedulerName", "default-scheduler") != "default-scheduler"
+        or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
+    )
+
+
+def has_pod_rules(spec: Object) -> bool:
+    """Return whether other pods may keep the pod off a node that has room for it."""
     affinity = spec.get("affinity", {})
     spread = spec.get("topologySpreadConstraints", ())
     containers = (*spec["containers"], *spec.get("initContainers", ()))
-    return bool(
-        spec.get("resourceClaims")
-        or spec.get("schedulerName", "default-scheduler") != "default-scheduler"
-        or any(affinity.get(name, {}).get(REQUIRED) for name in ("podAffinity", "podAntiAffinity"))
+    return (
+        any(affinity.get(name, {}).get(REQUIRED) for name in ("podAffinity", "podAntiAffinity"))
         or any(rule.get("whenUnsatisfiable") == "DoNotSchedule" for rule in spread)
         or any(
             port.get("hostPort") for container in containers for port in container.get("ports", ())
         )
-        or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
     )
 
 

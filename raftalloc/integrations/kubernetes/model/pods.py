@@ -75,6 +75,7 @@ class Gated:
         gpu_resource: The name of the GPU resource that the pod requests, or "".
         preferred_terms: The terms of the preferred node affinity, as written.
         has_constraints: Whether it has hard rules that raftalloc does not model.
+        has_pod_rules: Whether some of those depend on the other pods of a node.
         has_preferences: Whether it ranks nodes by soft rules.
         has_claims: Whether it claims devices through dynamic resource allocation.
     """
@@ -89,6 +90,7 @@ class Gated:
     labels: Mapping[str, str]
     preferred_terms: list[Object]
     has_constraints: bool
+    has_pod_rules: bool
     has_preferences: bool
     has_claims: bool
 
@@ -125,6 +127,7 @@ class Pod:
         group: The agent ID of its group, or "".
         version: The resourceVersion, or "" once the pod is bound and its version is irrelevant.
         owner: The UID of the controlling object, such as a Job, or "".
+        index: Its completion index in an Indexed Job, or "".
         resources: The effective requests and annotated amounts, by kind.
         rounding: The bytes by which its memory and its disk were rounded up.
         problem: The error in an annotation, or "".
@@ -151,6 +154,7 @@ class Pod:
     created: str
     version: str
     owner: str
+    index: str
     node: str
     resources: Mapping[str, int]
     rounding: tuple[int, ...]
@@ -276,6 +280,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         created=metadata["creationTimestamp"],
         version="" if node else metadata["resourceVersion"],
         owner=owners[0] if owners else "",
+        index=annotations.get("batch.kubernetes.io/job-completion-index", ""),
         node=node,
         resources=resources,
         rounding=rounding_bytes(requests),
@@ -464,6 +469,7 @@ def _project_gated(
         labels=metadata.get("labels", {}),
         preferred_terms=affinity.get(placement_rules.PREFERRED, []),
         has_constraints=placement_rules.has_constraints(spec),
+        has_pod_rules=placement_rules.has_pod_rules(spec),
         has_preferences=placement_rules.has_preferences(metadata, spec),
         has_claims=bool(spec.get("resourceClaims")),
     )

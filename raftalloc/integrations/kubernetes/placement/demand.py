@@ -58,14 +58,15 @@ class Demand:
         """The amounts of the first member."""
         return _largest(self.roles[0])
 
-    def is_served_by(self, pending: Allocation) -> bool:
-        """Return whether this is a pending request that still asks for the right amounts.
+    def is_served_by(self, pending: Allocation, *, may_exceed: bool = False) -> bool:
+        """Return whether this is a pending request that still asks for the right amounts, or `may_exceed` them.
 
         Only the member count and the first role's amounts are compared. `waiting_count` is the
         members that have not started. A request that was handed over has only the essential ones.
         """
         is_same_size = pending.waiting_count in (len(self.pods), len(self.essential_pods))
-        return is_same_size and dict(pending.resources) == self.resources
+        asked, needed = Counter(dict(pending.resources)), Counter(self.resources)
+        return is_same_size and (asked >= needed if may_exceed else asked == needed)
 
     def to_request(
         self, agent: str, cluster: str, taints: Iterable[Taint], avoided: Collection[str]

@@ -42,6 +42,7 @@ _RECHECK_SECONDS: Final = 2.0
 """Delay before a node's registration is compared again after it changed in raftalloc. It lets
 another instance's cache catch up, so that the two do not keep undoing each other's writes.
 """
+_MAINTENANCE_RECHECK_SECONDS: Final = 10.0
 _EVENT_TYPES: Final = ("NodeRegistered", "NodeRemoved", "NodeStateChanged")
 _log = get_logger(__name__)
 
@@ -214,8 +215,13 @@ class NodeDiscovery:
         # unless it is added now, which makes the registration below remove an old one.
         if node.cordon_reason and (is_open or is_our_cordon):
             wanted.attributes[CORDON_ATTRIBUTE] = node.cordon_reason
-        elif is_our_cordon and state == fleet_pb2.Node.STATE_CORDONED:
-            await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
+        elif registered and is_our_cordon and state == fleet_pb2.Node.STATE_CORDONED:
+            if any(window.open for window in registered.maintenance):
+                # Lifting the cordon would cancel the window, whose end changes no state.
+                wanted.attributes[CORDON_ATTRIBUTE] = registered.attributes[CORDON_ATTRIBUTE]
+                self.queue.add_after(node.name, _MAINTENANCE_RECHECK_SECONDS)
+            else:
+                await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
         # `to_layer` flattens the values for comparison. A merge keeps an operator's overrides.
         if registered is None or to_layer(wanted) != _reported_values(registered):
             merge = fleet_pb2.NodeMerge(

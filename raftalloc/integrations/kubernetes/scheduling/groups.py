@@ -28,12 +28,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.model.admission import measure_quota_usage
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
+from raftalloc.integrations.kubernetes.model.pods import parse_time
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
-from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
+from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
 from raftalloc.integrations.kubernetes.workloads.quota_room import Need, QuotaRoom
 from raftalloc.integrations.kubernetes.workloads.sampling import Sampler
-from raftalloc.integrations.kubernetes.writes import job_actions
+from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
@@ -128,6 +129,7 @@ class GroupScheduler:
         by_id = {allocation.id: allocation for allocation in allocations}
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
+        await self._drop_repeats(group)
         running = [pod for pod in pods if self._is_running(pod, by_id)]
         is_started = bool(running) or self._has_pending_single(group)
         if not is_started:
@@ -157,18 +159,41 @@ class GroupScheduler:
         agent = group.agent
         has_succeeded = self._members.used(agent, group.allocations)
         used_ids = set(has_succeeded)
-        if any(job.has_ended_pods for job in group.jobs):
-            # A pod may have come and gone while no controller ran.
-            used_ids |= {each.id for each in group.spare} & self._view.allocations.inherited
-        used = [allocation for allocation in group.spare if allocation.id in used_ids]
-        if used and is_running and not any(job.minimum for job in group.jobs):
+        inherited = self._view.allocations.inherited
+        for job in group.jobs:
+            if job.has_ended_pods:
+                # A pod may have come and gone while no controller ran, but not since a suspension.
+                until_ms = job.queued_after * 1000 if job.is_suspended else math.inf
+                earlier = {each.id for each in group.spare if each.granted_ms < until_ms}
+                used_ids |= earlier & inherited
+        granted = [each for each in group.spare if each.state != Allocation.STATE_WAITING]
+        used = [each for each in granted if each.id in used_ids]
+        if any(job.minimum for job in group.jobs):
+            # What a gang has not used by the end of its first pod would go to successors.
+            request_ids = {each.request_id for each in used}
+            ended_ids = {each.id for each in granted if each.request_id in request_ids}
+        else:
+            ended_ids = {each.id for each in used if not is_running or has_succeeded.get(each.id)}
+        if is_running and len(ended_ids) < len(granted):
             closed = (await self._view.restrictions.read(group.pods[0].namespace)).closed
-            used = [each for each in used if has_succeeded.get(each.id) or each.node_id in closed]
-        ended_ids = {allocation.id for allocation in used}
+            ended_ids |= {each.id for each in granted if each.node_id in closed}
+        ended = [each for each in granted if each.id in ended_ids]
         group.spare = [each for each in group.spare if each.id not in ended_ids]
         group.allocations = [each for each in group.allocations if each.id not in ended_ids]
         is_final = all(map(has_succeeded.get, ended_ids))
-        return await self._requester.release(agent, used, is_final=is_final)
+        return await self._requester.release(agent, ended, is_final=is_final)
+
+    async def _drop_repeats(self, group: _Group) -> None:
+        """Delete the waiting pods whose index has succeeded, as it can while its pod is untracked."""
+        members = self._members.of(group.agent)
+        done = {(pod.owner, pod.index) for pod in members if pod.has_succeeded and pod.index}
+        for pod in [pod for pod in group.waiting if (pod.owner, pod.index) in done]:
+            job = self._jobs.owner_of(pod)
+            if job and job.has_completed(pod.index):
+                await pod_actions.evict_untracked(self._view.api, pod)
+            elif not job or self._has_persisted(group, ("repeat", pod.uid), CREATION_SECONDS):
+                continue  # The Job has not counted that success, so it needs this pod.
+            group.waiting.remove(pod)
 
     def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
         """Return the real and expected pods that lack only a grant, oldest first. Report invalid Jobs."""
@@ -249,8 +274,46 @@ class GroupScheduler:
         if len(pairs) >= len(demand.essential_pods):
             await self._admit(group, pairs, len(demand.essential_pods))
             return
-        if group.spare or not (await self._sample(group, demand) or _awaits_creation(group)):
+        if not group.spare and await self._sample(group, demand):
+            return
+        if not group.spare and self._is_creating(group):
+            await self._await_creation(group, demand)
+        else:
             await self._request(group, demand)
+
+    def _is_creating(self, group: _Group) -> bool:
+        """Return whether a started Job that needs only one pod has yet to create it.
+
+        A grant would lie idle for as long as Kubernetes backs off, and be out of date by then.
+        """
+        if len(group.jobs) != 1 or not all(isinstance(pod, ExpectedPod) for pod in group.waiting):
+            return False
+        (job,) = group.jobs
+        if self._sampler.is_recent(job) and self._jobs.sample_of(job) is None:
+            return False  # It was resumed only for a sample.
+        is_started = job.is_prepared and not (job.is_suspended or job.may_wait_gated)
+        return is_started and 1 in (job.minimum, job.wanted)
+
+    async def _await_creation(self, group: _Group, demand: Demand) -> None:
+        """Suspend a Job whose next pod is refused or overdue, so that its deadline stops."""
+        self._queue.add_after(group.agent, QUOTA_LAG_SECONDS)
+        need = self._measure(group, demand.essential_pods)
+        shortage = self._room.find_shortage(group.agent, need)
+        if shortage and self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
+            reason = "WaitingForResourceQuota"
+            await self._requeuer.suspend(group.jobs[0], reason, shortage, warning=False)
+        else:
+            await self._requeue_if_overdue(group, len(group.waiting))
+
+    async def _requeue_if_overdue(self, group: _Group, missing: int) -> bool:
+        """Requeue a group that has lacked this many pods for the timeout, and return whether it has."""
+        timeout = self._timeout(group)
+        if not self._has_persisted(group, ("missing", missing), timeout):
+            return False
+        problem = f"{missing} pods were not created within {timeout:g}s"
+        await self._requeuer.requeue(group.agent, f"{problem}; see the Job's other events")
+        self._queue.add_after(group.agent, _RECHECK_SECONDS)
+        return True
 
     async def _sample(self, group: _Group, demand: Demand) -> bool:
         """Resume the Jobs whose real pods must be seen first. Return whether to wait for those."""
@@ -258,6 +321,9 @@ class GroupScheduler:
         sampler = self._sampler
         if seconds := max(map(sampler.seconds_left, group.jobs), default=0):
             self._queue.add_after(agent, seconds)
+            return True
+        if [job for job in group.jobs if sampler.borrow(job)]:
+            self._queue.add(agent)  # The demand has changed.
             return True
         owners = {pod.owner for pod in demand.pods}
         is_rejected = self._requester.is_rejected(agent)
@@ -275,7 +341,11 @@ class GroupScheduler:
         """Keep one request for a gang that is not granted, and release everything else."""
         agent = group.agent
         requester = self._requester
-        matching = filter(demand.is_served_by, group.spare)
+        # A restart loses the samples, by which the pending request may have been enlarged.
+        may_exceed = any(self._jobs.sample_of(job) is None for job in group.jobs)
+        matching = (
+            each for each in group.spare if demand.is_served_by(each, may_exceed=may_exceed)
+        )
         pending = sorted(matching, key=lambda request: request.id)[:1]  # The oldest keeps its rank.
         has_grant = any(allocation.state == Allocation.STATE_LIVE for allocation in group.spare)
         is_mispredicted = has_grant and any(map(self._sampler.is_mispredicted, group.jobs))
@@ -349,10 +419,8 @@ class GroupScheduler:
         if len(existing) >= needed:
             if all(self._can_join(pod) for pod, _ in existing):
                 await self._requester.ungate_all(group.agent, existing)
-        elif self._has_persisted(group, ("missing", len(missing)), self._timeout(group)):
-            problem = f"{len(missing)} pods were not created within {self._timeout(group):g}s"
-            await self._requeuer.requeue(group.agent, f"{problem}; see the Job's other events")
-            self._queue.add_after(group.agent, _RECHECK_SECONDS)
+        elif await self._requeue_if_overdue(group, len(missing)):
+            return
         elif await self._claim_room(group, missing[: needed - len(existing)]):
             await self._resume(group, {pod.owner for pod in missing})
             await self._adopt(group, pairs)
@@ -396,7 +464,7 @@ class GroupScheduler:
         """Adopt the pods of Jobs that started before their template had the gate and the group.
 
         Adoption adds a pod to the group. An unmanaged pod also takes an allocation that was paired
-        with an expected pod. If none is left, its Job is suspended after a delay.
+        with an expected pod. If none is left, it is stopped after a delay.
         """
         if self._view.pins_pods:
             pairs = []  # An allocation cannot follow a pod to its node.
@@ -410,9 +478,20 @@ class GroupScheduler:
                     if not await job_actions.adopt(self._view.api, job, pod, allocation):
                         self._queue.add_after(group.agent, _RECHECK_SECONDS)
                         return  # The cache is behind, so other allocations may be taken too.
-                elif self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
-                    message = f"Pod {pod.name} has no allocation"
-                    await self._requeuer.suspend(job, "Requeued", message)
+                else:
+                    await self._stop_unallocated(group, job, pod)
+
+    async def _stop_unallocated(self, group: _Group, job: Job, pod: Pod) -> None:
+        """Suspend the Job, which lets its template get the gate, unless that loses independent work."""
+        is_new = unix_time() < parse_time(job.pod.created) + CREATION_SECONDS
+        has_work = job.has_ended_pods or not is_new
+        message = f"Pod {pod.name} has no allocation"
+        if job.minimum == 1 and has_work and self._requeuer.disruptions.started_pods(job):
+            # Its replacement has no gate either, so leave a pod for as long as it takes no node.
+            if pod.node and self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
+                await self._requeuer.evict(pod, message)
+        elif self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
+            await self._requeuer.suspend(job, "Requeued", message)
 
     async def _release_others(self, group: _Group, kept: Sequence[Allocation]) -> None:
         """Release the group's spare allocations and pending requests, except `kept`."""
@@ -448,16 +527,16 @@ class GroupScheduler:
     async def _request_for_unmanaged(self, group: _Group, pairs: Pairs) -> list[Allocation]:
         """Request an allocation for a pod that has started without the gate. Return pending requests."""
         paired_owners = {pod.owner for pod, _ in pairs}
-        owners = {
-            job.pod.uid
-            for job in group.jobs
-            if not all(pod.is_managed for pod in self._jobs.ungrouped(job))
-        }
-        expected = [pod for pod in group.waiting if pod.uid in owners - paired_owners]
+        jobs = [job for job in group.jobs if not job.is_prepared]
+        owners = {job.pod.uid for job in jobs} - paired_owners
+        expected = [pod for pod in group.waiting if pod.uid in owners]
         if not expected or self._view.pins_pods:
             return []
+        # A request keeps its turn between the eviction of such a pod and its replacement.
         pending = [each for each in group.spare if each.state == Allocation.STATE_WAITING]
-        if not pending:
+        if not (
+            pending or all(pod.is_managed for job in jobs for pod in self._jobs.ungrouped(job))
+        ):
             demand = build_demand(expected, has_roles=True)
             await self._requester.submit(group.agent, replace(demand, key=_request_key(group)))
         return pending
@@ -494,11 +573,14 @@ class GroupScheduler:
         is_every_pod_paired = len(pairs) == len(group.waiting)
         if has_other_owner and is_every_pod_paired:
             candidates += filter(self._is_usable, group.spare)
-        timeout = self._timeout(group)
+        # An elastic Job keeps a grant only while it creates its first pods.
+        is_elastic = any(job.minimum for job in group.jobs)
+        timeout = CREATION_SECONDS if is_elastic else self._timeout(group)
+        progress = len(group.pods) if is_elastic else 0
         return [
             allocation
             for allocation in candidates
-            if not self._has_persisted(group, allocation.id, timeout)
+            if not self._has_persisted(group, (allocation.id, progress), timeout)
         ]
 
     def _is_usable(self, allocation: Allocation) -> bool:
@@ -536,18 +618,6 @@ class GroupScheduler:
             job.minimum for job in group.jobs if job.minimum
         ]
         return min(count_needed(active, members, group.jobs), min(sizes) - peers)
-
-
-def _awaits_creation(group: _Group) -> bool:
-    """Return whether a started Job that needs only one pod has yet to create it.
-
-    A grant would lie idle for as long as Kubernetes backs off, and be out of date by then.
-    """
-    if len(group.jobs) != 1 or not all(isinstance(pod, ExpectedPod) for pod in group.waiting):
-        return False
-    (job,) = group.jobs
-    is_started = job.is_prepared and not (job.is_suspended or job.may_wait_gated)
-    return is_started and 1 in (job.minimum, job.wanted)
 
 
 def _suspension_delay(job: Job, *, is_queued: bool) -> float:

@@ -33,7 +33,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
 from raftalloc.integrations.kubernetes.scheduling.causes import find_unmatched_selector
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
-from raftalloc.integrations.kubernetes.writes import pod_actions
+from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -101,7 +101,7 @@ class Requester:
         self._batch_ready: asyncio.Event | None = None
         self._backoffs: dict[str, _Backoff] = {}
         self._labelled: dict[str, int] = {}
-        """The priority from a Job's label that each agent's request was last given, if any."""
+        """The priority from a Job's label that each agent's request was last given, or 0."""
 
     # Submitting
 
@@ -171,28 +171,40 @@ class Requester:
                 self._recorder.record(job.pod.reference, "QueueIsNotQuota", message, warning=True)
 
     def _warn_of_ignored_priority(self, pods: Sequence[Pod]) -> None:
+        is_constrained = self._view.occupancy.is_constrained
         for pod in {pod.owner or pod.uid: pod for pod in pods}.values():
             job = self._view.jobs.owner_of(pod)
             if job and job.priority_label is not None:
                 if not job.priority:
                     message = f"{PRIORITY_LABEL} is ignored; use one of {', '.join(PRIORITIES)}"
-                    self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
+                elif job.priority > requirements(pod).priority and is_constrained(pod):
+                    message = (
+                        f"{PRIORITY_LABEL} orders the Job but cannot preempt for it, because of its "
+                        "volumes, claims or placement rules; use a PriorityClass"
+                    )
+                else:
+                    continue
+                self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
             elif PRIORITY_LABEL in requirements(pod).labels:
                 message = f"{PRIORITY_LABEL} is ignored on a pod; put it on a queued Job"
                 self._recorder.record(pod.reference, "InvalidLabel", message, warning=True)
 
     def _note_label(self, agent: str, pods: Sequence[Pod]) -> None:
-        self._labelled.pop(agent, None)
-        if priority := max(map(self._view.jobs.labelled_priority, pods)):
-            self._labelled[agent] = priority
+        self._labelled[agent] = max(map(self._view.jobs.labelled_priority, pods))
 
     async def keep_waiting(self, agent: str, demand: Demand, pending: Allocation) -> None:
         """Report on a pending request, and apply a change to its Job's priority label."""
         self.waits.watch(agent, demand.essential_pods)
         pods = demand.pods
         self._warn_of_ignored_priority(pods)
+        jobs = {job.pod.uid: job for job in map(self._view.jobs.owner_of, pods) if job}.values()
+        for job in jobs:
+            if job.priority and not job.was_labelled:
+                await job_actions.mark_labelled(self._view.api, job)
+        # The label may have been removed while no controller ran.
+        applied = self._labelled.get(agent, None if any(job.was_labelled for job in jobs) else 0)
         # Comparing the priorities instead would undo an operator's `queue prioritize`.
-        if max(map(self._view.jobs.labelled_priority, pods)) == self._labelled.get(agent, 0):
+        if max(map(self._view.jobs.labelled_priority, pods)) == applied:
             return
         priority = find_priority(self._view, pods)
         request = queue_pb2.PrioritizeRequest(request_id=pending.id, priority=priority)
@@ -308,7 +320,7 @@ class Requester:
         # kube-scheduler may preempt for these, whatever raftalloc has granted.
         pods = [pod for pod, _ in pairs if approval or self._view.occupancy.is_constrained(pod)]
         for pod in {shape(pod): pod for pod in pods}.values():
-            await self.tracking.prepare_victims(pod, approval.nodes if approval else ())
+            await self.tracking.prepare_victims(pod, len(pods), approval.nodes if approval else ())
         await for_each(pairs, lambda pair: self._ungate(agent, *pair, has_waited=has_waited))
 
     async def _ungate(

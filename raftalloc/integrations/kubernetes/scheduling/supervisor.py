@@ -30,6 +30,7 @@ from raftalloc.core.model.rejections import (
     NOT_RESIZABLE,
     POOL_DEDICATED,
 )
+from raftalloc.core.model.rules import RULES_5
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
@@ -267,16 +268,22 @@ class Supervisor:
             self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
         elif allocation.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
             reason = allocation.end_reason
-            # A Job would repeat for ever a pod that outlasts the duration which it has named.
-            has_run_out = 0 < pod.duration_ms <= allocation.ends_ms - allocation.granted_ms
             return await self._evict(
                 pod,
                 "Evicted",
                 f"Allocation {allocation.id} ended: {reason}",
                 is_lost=reason in (NODE_REMOVED, NODE_LOST),
-                is_failure=reason == DURATION_ENDED and has_run_out,
+                is_failure=reason == DURATION_ENDED and await self._has_run_out(pod, allocation),
             )
         return None
+
+    async def _has_run_out(self, pod: Pod, allocation: Allocation) -> bool:
+        """Return whether a pod has had its own or its quota's duration, which a repeat would outlast too."""
+        if 0 < pod.duration_ms <= allocation.ends_ms - allocation.granted_ms:
+            return True
+        # Older rules do not mark the ends that a reservation imposes.
+        status = await self._view.client.admin.status()
+        return status.rules_version >= RULES_5 and not allocation.end_imposed
 
     async def evict_duplicate(self, pod: Pod) -> float | None:
         """Evict a group member that names the same allocation as an older one."""

@@ -6,6 +6,7 @@ that is requeued repeatedly waits twice as long each time, so that it does not k
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -17,7 +18,7 @@ from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.members import Members
@@ -106,17 +107,38 @@ class Requeuer:
         if group not in self._in_progress:
             self._in_progress.add(group)
             try:
-                self._back_off(group)
-                await self._end(group, pods, message)
+                with self._reporting_refusal(pods, message):
+                    # The delay withdraws the group's requests, so it must not start in vain.
+                    await self._check_budgets(pods)
+                    self._back_off(group)
+                    await self._end(group, pods, message)
             finally:
                 self._in_progress.remove(group)
         return True
+
+    async def evict(self, pod: Pod, message: str) -> None:
+        """Evict one pod of a Job, which does not count it as a failure."""
+        with self._reporting_refusal([pod], message):
+            if await pod_actions.evict_untracked(self._view.api, pod):
+                self._actions["evicted"] += 1
+                self._recorder.record(pod.reference, "Evicted", message, warning=True)
+
+    @contextmanager
+    def _reporting_refusal(self, pods: Iterable[Pod], message: str) -> Iterator[None]:
+        try:
+            yield
+        except ApiError as error:
+            if not error.is_transient:
+                self._actions["eviction_blocked"] += 1
+                text = f"{message}, but the pod cannot be evicted yet: {error}"
+                for pod in pods:
+                    self._recorder.record(pod.reference, "EvictionBlocked", text, warning=True)
+            raise
 
     async def _end(self, group: str, pods: list[Pod], message: str) -> None:
         """Evict the pods that no managed Job owns, and suspend the Jobs, which removes the others."""
         api = self._view.api
         jobs = self._view.jobs
-        await self._check_budgets(pods)
         # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
         for pod in sorted(pods, key=lambda pod: not pod.node):
             if not jobs.owner_of(pod) and await pod_actions.evict(api, pod):

@@ -6,11 +6,15 @@ the prediction (see `caches.jobs`). If the corrected request must wait, the Job 
 once, which also resets its deadline.
 
 A Job is sampled if its request is rejected. It is sampled before its first request if admission is
-likely to matter: it has a RuntimeClass, or only a taint keeps it off a node.
+likely to matter: it has a RuntimeClass, or only a taint keeps it off a node. Of similar Jobs,
+only one is sampled for that reason, and the others assume that admission adds the same to their pods.
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.integrations.kubernetes.placement.demand import node_needs, requirements
@@ -31,6 +35,7 @@ RETRY_SECONDS: Final = 60.0
 """If it creates none, it is sampled again after this long."""
 VALID_SECONDS: Final = 1_800.0
 """A sample is trusted for this long, since the cluster's admission rules can change."""
+_RECHECK_SECONDS: Final = 0.5
 _ROLE_TAINT_PREFIX: Final = "node-role.kubernetes.io/"
 
 
@@ -41,15 +46,26 @@ class _Attempt(NamedTuple):
     is_open: bool
 
 
+class _Shared(NamedTuple):
+    """The sampling of one Job on behalf of similar ones, which holds until an event loop time.
+
+    `pods` are its projected pod and its real one, or None while that is awaited.
+    """
+
+    owner: str
+    until: float
+    pods: tuple[Pod, Pod] | None = None
+
+
 class Sampler:
-    """Remembers when each Job was sampled, and the templates that admission leaves as they are."""
+    """Remembers when each Job was sampled, and what admission does to each kind of template."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         self._jobs = view.jobs
         self._attempts: dict[str, _Attempt] = {}
-        self._confirmed: dict[Hashable, float] = {}
-        """The time until which Jobs with a `_template_key` need no sample before their request."""
+        self._shared: dict[Hashable, _Shared] = {}
+        """By `_template_key`."""
         view.jobs.cache.subscribe(self._on_job)
 
     def _on_job(self, _key: str, old: Job | None, new: Job | None) -> None:
@@ -70,6 +86,8 @@ class Sampler:
 
     async def start(self, job: Job) -> bool:
         """Resume a Job. If that is not possible yet, a change to the Job is on its way."""
+        if not self._find_shared(job):  # Similar Jobs must see this before the first await.
+            self._share(job, CREATION_SECONDS)
         if not (job.has_stopped and await job_actions.resume(self._view.api, job)):
             return False
         self._jobs.drop_sample(job)
@@ -77,18 +95,41 @@ class Sampler:
         return True
 
     def seconds_left(self, job: Job) -> float:
-        """Return how much longer to wait for a sampled Job's first pod, or 0."""
+        """Return how much longer to wait for the first pod of a sampled Job or a similar one, or 0."""
         attempt = self._attempts.get(job.pod.uid)
-        if attempt is None or not attempt.is_open:
+        if attempt is None:
+            shared = self._find_shared(job) if job.is_suspended else None
+            is_awaited = shared and not shared.pods and shared.owner != job.pod.uid
+            return _RECHECK_SECONDS if is_awaited and self._is_doubtful(job) else 0
+        if not attempt.is_open:
             return 0
-        if self._jobs.sample_of(job) is None:
+        sample = self._jobs.sample_of(job)
+        if sample is None:
             return max(0, attempt.started_at + CREATION_SECONDS - monotonic())
         self._attempts[job.pod.uid] = attempt._replace(is_open=False)
-        if not self.is_mispredicted(job):
-            now = monotonic()
-            self._confirmed = {key: end for key, end in self._confirmed.items() if end > now}
-            self._confirmed[_template_key(job)] = now + VALID_SECONDS
+        self._share(job, VALID_SECONDS, (self._jobs.project(job), sample))
         return 0
+
+    def borrow(self, job: Job) -> bool:
+        """Give a doubtful Job a sample made from that of a similar Job. Return whether it got one."""
+        if job.pod.uid in self._attempts or self._jobs.sample_of(job) or not job.is_suspended:
+            return False
+        shared = self._find_shared(job)
+        if not (shared and shared.pods and self._is_doubtful(job)):
+            return False
+        self._jobs.set_sample(job, _apply_admission(self._jobs.predict(job), *shared.pods))
+        # If its request is rejected, it is sampled itself at once.
+        self._attempts[job.pod.uid] = _Attempt(-math.inf, is_open=False)
+        return True
+
+    def _share(self, job: Job, seconds: float, pods: tuple[Pod, Pod] | None = None) -> None:
+        now = monotonic()
+        self._shared = {key: each for key, each in self._shared.items() if each.until > now}
+        self._shared[_template_key(job)] = _Shared(job.pod.uid, now + seconds, pods)
+
+    def _find_shared(self, job: Job) -> _Shared | None:
+        shared = self._shared.get(_template_key(job)) if self._shared else None
+        return shared if shared and shared.until > monotonic() else None
 
     def is_recent(self, job: Job) -> bool:
         """Return whether a Job may be running only because it was sampled."""
@@ -107,13 +148,22 @@ class Sampler:
         )
 
     def _is_doubtful(self, job: Job) -> bool:
-        if self._confirmed.get(_template_key(job), 0) > monotonic():
-            return False
         if job.template["spec"].get("runtimeClassName"):
             return True
         return any(
             _lacks_only_toleration(job.pod, node) for node in self._view.nodes.items.values()
         )
+
+
+def _apply_admission(pod: Pod, before: Pod, after: Pod) -> Pod:
+    """Give a pod the amounts and the node rules that admission has added to a similar one."""
+    rules = requirements(after)
+    return replace(
+        pod,
+        resources=Counter(pod.resources) + (Counter(after.resources) - Counter(before.resources)),
+        requests=Counter(pod.requests) + (Counter(after.requests) - Counter(before.requests)),
+        gated=replace(requirements(pod), selector=rules.selector, tolerations=rules.tolerations),
+    )
 
 
 def _template_key(job: Job) -> Hashable:

@@ -7,7 +7,7 @@ without notice. So the pods that it might choose are untracked before that pod i
 its victims is untracked once it terminates, which is in time unless the Job has counted it by then.
 
 Invariant: an untracked pod that is not deleted is tracked again, at once if it ends. Its Job may have
-created a replacement meanwhile, but that is gated, and the Job deletes it again.
+created a replacement meanwhile, but that is gated, and is deleted again.
 """
 
 from __future__ import annotations
@@ -15,14 +15,17 @@ from __future__ import annotations
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.placement.demand import requirements
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, for_each, monotonic
 from raftalloc.integrations.kubernetes.writes import pod_actions
+from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.nodes import Node
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 UNTRACKED_SECONDS: Final = 8.0
@@ -32,6 +35,7 @@ UNTRACKED_MAX_SECONDS: Final = 60.0
 CANDIDATES_MAX: Final = 64
 """The most pods that are untracked for one preemptor. Each costs four requests."""
 _WORKERS: Final = 32
+_log = get_logger(__name__)
 
 
 class Tracking:
@@ -53,8 +57,10 @@ class Tracking:
             self._pods[pod.uid] = pod
             self.queue.add(pod.uid)
 
-    async def prepare_victims(self, preemptor: Pod, expected_nodes: Sequence[str]) -> None:
-        """Untrack the pods that kube-scheduler might preempt for a gated pod.
+    async def prepare_victims(
+        self, preemptor: Pod, count: int, expected_nodes: Sequence[str]
+    ) -> None:
+        """Untrack the pods that kube-scheduler might preempt for `count` gated pods like `preemptor`.
 
         If there are too many, only a pod that has `expected_nodes` justifies the requests.
         """
@@ -63,26 +69,43 @@ class Tracking:
         if not (has_lower and requirements(preemptor).may_preempt):
             return
         nodes = dict.fromkeys(chain(expected_nodes, self._view.nodes.items))
-        candidates = list(islice(self._find_candidates(preemptor, nodes), CANDIDATES_MAX + 1))
+        found = self._find_candidates(preemptor, count, nodes)
+        candidates = list(islice(found, CANDIDATES_MAX + 1))
         if expected_nodes or len(candidates) <= CANDIDATES_MAX:
             await for_each(candidates[:CANDIDATES_MAX], self._untrack)
 
-    def _find_candidates(self, preemptor: Pod, names: Iterable[str]) -> Iterator[Pod]:
+    def _find_candidates(self, preemptor: Pod, count: int, names: Iterable[str]) -> Iterator[Pod]:
         view = self._view
+        may_conflict = view.occupancy.may_conflict(preemptor)
         for node in filter(None, map(view.nodes.items.get, names)):
             pods = [
                 pod
                 for pod in view.occupancy.on(node.name)
                 if pod.priority < preemptor.priority and pod.group and not pod.is_deleting
             ]
-            if pods and node.accepts(requirements(preemptor)):
+            is_usable = pods and node.accepts(requirements(preemptor))
+            if is_usable and (may_conflict or not self._has_room(node, preemptor, count)):
                 yield from filter(view.jobs.owner_of, pods)
+
+    def _has_room(self, node: Node, pod: Pod, count: int) -> bool:
+        others = self._view.occupancy.on(node.name)
+        return all(
+            count * amount + sum(other.requests.get(name, 0) for other in others)
+            <= node.offers.get(name, 0)
+            for name, amount in pod.requests.items()
+        )
 
     async def _untrack(self, pod: Pod) -> None:
         if pod.uid in self._since:
             self._since[pod.uid] = monotonic()
-        else:
+            return
+        try:
             await pod_actions.untrack(self._view.api, pod)
+        except ApiError as error:
+            if error.is_transient:
+                raise
+            # It is only a precaution, and must not block the preemptor.
+            _log.warning("a preemption may count as a failure", pod=pod.key, error=str(error))
 
     async def _reconcile(self, uid: str) -> None:
         pod = self._pods.get(uid)

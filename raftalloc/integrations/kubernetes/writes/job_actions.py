@@ -41,6 +41,13 @@ async def resume(api: Api, job: Job) -> bool:
     return await _patch(api, job, queued_after=None, spec=spec)
 
 
+async def mark_labelled(api: Api, job: Job) -> bool:
+    """Record that a request has the priority of the Job's label, so that its removal is never missed."""
+    metadata = {"resourceVersion": job.version, "annotations": {naming.LABELLED_ANNOTATION: "true"}}
+    path = JOBS.path(job.pod.namespace, job.pod.name)
+    return await unless_changed(api.patch(path, {"metadata": metadata}))
+
+
 async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = None) -> bool:
     """Add a pod to its Job's group. One that never had the gate also gets an allocation."""
     annotations = dict(job.membership["annotations"])

@@ -1,0 +1,290 @@
+"""Single reconciliations, with filled caches, a virtual clock and recorded calls."""
+
+from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock, create_autospec
+
+import pytest
+
+from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH, PRIORITY_MEDIUM, Allocation
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
+from raftalloc.integrations.kubernetes.caches.members import Members
+from raftalloc.integrations.kubernetes.caches.view import View
+from raftalloc.integrations.kubernetes.model import naming
+from raftalloc.integrations.kubernetes.model.admission import project_resource_quota
+from raftalloc.integrations.kubernetes.model.jobs import project_job
+from raftalloc.integrations.kubernetes.model.nodes import project_node
+from raftalloc.integrations.kubernetes.scheduling import discovery, groups
+from raftalloc.integrations.kubernetes.scheduling.requester import Requester
+from raftalloc.integrations.kubernetes.workloads import sampling
+from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
+from raftalloc.integrations.kubernetes.writes import pod_actions
+from tests.integrations.kubernetes.manifests import MOUNT
+from tools.support.kubernetes.deployment import GATES
+from tools.support.kubernetes.plane import container, node_body
+
+BIND_SECONDS = 60
+SANDBOXED = {"runtimeClassName": "sandbox"}
+OVERHEAD = {"overhead": {"cpu": "1"}}
+
+
+def metadata(name, **more):
+    names = {"namespace": "team", "name": name, "uid": name, "resourceVersion": "1"}
+    return {**names, "creationTimestamp": "", **more}
+
+
+class Controller:
+    """A group scheduler with one node of 8 CPUs. Its requests and writes go nowhere."""
+
+    def __init__(self, run, monkeypatch):
+        self.run, self.now, self.closed, self.allocations = run, 0, set(), []
+        for module in (groups, sampling):
+            monkeypatch.setattr(module, "monotonic", lambda: self.now)
+        self.actions = create_autospec(pod_actions)
+        for name in ("evict", "evict_untracked", "untrack"):
+            monkeypatch.setattr(pod_actions, name, getattr(self.actions, name))
+        view = self.view = View(AsyncMock(), AsyncMock(), "test")
+        view.pins_pods = False
+        view.restrictions.read = AsyncMock(return_value=SimpleNamespace(closed=self.closed))
+        view.nodes.store("node", project_node(listed_node()))
+        self.recorder, members = Mock(), Members(view, Mock())
+        requester = self.requester = Requester(
+            view, members, Mock(), self.recorder, queue=Mock(), actions=Counter(), headroom={}
+        )
+        requester.waits, requester.ungate_all = Mock(), AsyncMock()
+        requester.submit, requester.release = AsyncMock(return_value=[]), AsyncMock()
+        self.requeuer = Requeuer(view, members, self.recorder, Counter(), BIND_SECONDS)
+        self.members = members
+        self.groups = groups.GroupScheduler(view, members, requester, self.requeuer, float("inf"))
+
+    def add_job(self, name="job", *, pod=None, status=None, labels=None, notes=None, **spec):
+        group = {naming.GROUP_LABEL: f"{name}-{name}"}
+        pod_spec = {"schedulingGates": GATES, "containers": [container(cpu=1)], **(pod or {})}
+        conditions = [{"type": "Suspended", "status": str(spec.get("suspend", False))}]
+        labels = {naming.QUEUE_LABEL: "true", **(labels or {})}
+        body = {
+            "metadata": metadata(name, labels=labels, annotations=notes or {}),
+            "spec": {"template": {"metadata": {"labels": group}, "spec": pod_spec}, **spec},
+            "status": {"conditions": conditions, **(status or {})},
+        }
+        job = project_job(body, "test")
+        self.view.jobs.cache.store(f"team/{name}", job)
+        return job
+
+    def add_pod(self, name, job, allocation=None, *, phase="Running", index="", cpu=1, **spec):
+        """Add a pod that is bound if it has an allocation, and gated otherwise."""
+        notes = job.membership["annotations"] | {"batch.kubernetes.io/job-completion-index": index}
+        if allocation:
+            notes[naming.ALLOCATION_ANNOTATION] = str(allocation.id)
+        spec |= {"nodeName": "node"} if allocation else {"schedulingGates": GATES}
+        more = {
+            "labels": job.membership["labels"],
+            "annotations": notes,
+            "ownerReferences": [{"uid": job.pod.uid, "controller": True}],
+            "finalizers": [naming.JOB_FINALIZER],
+        }
+        body = {
+            "metadata": metadata(name, **more),
+            "spec": {"containers": [container(cpu=cpu)], **spec},
+            "status": {"phase": phase},
+        }
+        pod = self.view.project_pod(body)
+        self.view.pods.store(pod.key, pod)
+        return pod
+
+    def add_allocation(self, job, **fields):
+        defaults = {"state": Allocation.STATE_LIVE, "resources": job.pod.resources}
+        number = len(self.allocations) + 1
+        allocation = Allocation(id=number, agent_id=job.pod.group, **defaults | fields)
+        self.allocations.append(allocation)
+        self.view.allocations.add(allocation, index=1)
+        return allocation
+
+    def grant(self, job, count, **fields):
+        return [
+            self.add_allocation(job, request_id=1, node_id="node", **fields) for _ in range(count)
+        ]
+
+    def queue(self, job, **fields):
+        return self.add_allocation(job, state=Allocation.STATE_WAITING, waiting_count=1, **fields)
+
+    def serve(self, job, after=0):
+        self.now += after
+        pods = self.members.active(job.pod.group)
+        owned = {pod.allocation_id for pod in pods}
+        spare = [each for each in self.allocations if each.id not in owned]
+        self.run(self.groups.serve(job.pod.group, pods, self.allocations, spare))
+
+    @property
+    def released(self):
+        return {each.id for call in self.requester.release.call_args_list for each in call.args[1]}
+
+    @property
+    def events(self):
+        return [call.args[1] for call in self.recorder.record.call_args_list]
+
+    @property
+    def patches(self):
+        """The (object name, patch) of each write."""
+        calls = self.view.api.patch.call_args_list
+        return [(call.args[0].rpartition("/")[2], call.args[1]) for call in calls]
+
+
+def listed_node():
+    body = node_body("node", cpu=8)
+    body["status"]["conditions"] = [{"type": "Ready", "status": "True"}]
+    return body
+
+
+@pytest.fixture
+def controller(run, monkeypatch):
+    return Controller(run, monkeypatch)
+
+
+@pytest.mark.parametrize(("cpu", "is_kept"), [(2_000, True), (500, False)])
+def test_request_that_covers_the_prediction_outlasts_a_restart(controller, cpu, is_kept):
+    job = controller.add_job(pod=SANDBOXED, suspend=True)
+    pending = controller.queue(job, resources=job.pod.resources | {"cpu": cpu})
+    controller.serve(job)
+    assert (pending.id not in controller.released) == is_kept
+
+
+def test_job_whose_next_pod_exceeds_a_resource_quota_is_suspended(controller):
+    full = {"hard": {"pods": "1"}, "used": {"pods": "1"}}
+    quota = project_resource_quota({"metadata": {"name": "q"}, "spec": full, "status": full})
+    controller.view.jobs.admission.quotas.cache.store("team/q", quota)
+    job = controller.add_job(status={"failed": 1})
+    controller.serve(job)
+    assert controller.events == []
+    controller.serve(job, after=groups.QUOTA_LAG_SECONDS)
+    assert controller.events == ["WaitingForResourceQuota"]
+
+
+def test_job_that_creates_no_pod_is_requeued_after_the_longest_back_off(controller):
+    job = controller.add_job(status={"failed": 1})
+    controller.serve(job)
+    controller.serve(job, after=groups.BACK_OFF_MAX_SECONDS)
+    assert controller.events == []
+    controller.serve(job, after=BIND_SECONDS)
+    assert controller.events == ["Requeued"]
+
+
+@pytest.mark.parametrize("cause", ["success", "cordon", "timeout"])
+def test_sweep_gives_up_its_unused_grants(controller, cause):
+    job = controller.add_job(parallelism=4, completions=20)
+    first, second, *unused = controller.grant(job, 4)
+    controller.add_pod("first", job, first)
+    controller.add_pod("second", job, second)
+    controller.serve(job)
+    assert controller.released == set()
+    if cause == "success":
+        controller.add_pod("first", job, first, phase="Succeeded")
+    if cause == "cordon":
+        controller.closed.add("node")
+    controller.serve(job, after=groups.CREATION_SECONDS if cause == "timeout" else 0)
+    assert controller.released - {first.id} == {each.id for each in unused}
+
+
+@pytest.mark.parametrize(("granted_ms", "is_kept"), [(61_000, True), (59_000, False)])
+def test_grant_since_the_suspension_outlasts_a_restart(controller, granted_ms, is_kept):
+    notes = {naming.QUEUED_ANNOTATION: "1970-01-01T00:01:00+00:00"}
+    job = controller.add_job(suspend=True, status={"failed": 1}, notes=notes)
+    (allocation,) = controller.grant(job, 1, granted_ms=granted_ms)
+    controller.view.allocations.inherited.add(allocation.id)
+    controller.serve(job)
+    assert (allocation.id not in controller.released) == is_kept
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_succeeded_index_is_repeated_only_if_its_job_never_counts_it(controller, is_counted):
+    job = controller.add_job(parallelism=2, completions=9)
+    first, second = controller.grant(job, 2)
+    controller.add_pod("running", job, first, index="0")
+    controller.add_pod("done", job, second, index="2", phase="Succeeded")
+    repeat = controller.add_pod("repeat", job, index="2")
+    controller.serve(job)
+    assert not controller.groups.may_request_alone(repeat)
+    status = {"completedIndexes": "1-2" if is_counted else "1"}
+    job = controller.add_job(parallelism=2, completions=9, status=status)
+    controller.serve(job, after=groups.CREATION_SECONDS)
+    assert controller.actions.evict_untracked.called == is_counted
+    assert controller.groups.may_request_alone(repeat) != is_counted
+
+
+@pytest.mark.parametrize(("cpu", "count", "untracked"), [(7, 1, 0), (8, 1, 1), (4, 2, 1)])
+def test_pods_are_untracked_only_without_room_and_a_refusal_is_passed_over(
+    controller, cpu, count, untracked
+):
+    job = controller.add_job()
+    controller.add_pod("victim", job, *controller.grant(job, 1))
+    urgent = controller.add_pod("urgent", job, cpu=cpu, priority=1_000, **MOUNT)
+    controller.actions.untrack.side_effect = ApiError(403, "denied")
+    controller.run(controller.requester.tracking.prepare_victims(urgent, count, ()))
+    assert controller.actions.untrack.call_count == untracked
+
+
+def test_refused_requeue_is_reported_and_starts_no_delay(controller):
+    job = controller.add_job()
+    controller.add_pod("protected", job, *controller.grant(job, 1))
+    controller.actions.evict.side_effect = ApiError(429, "Cannot evict pod.")
+    with pytest.raises(ApiError):
+        controller.run(controller.requeuer.requeue(job.pod.group, "A member was not replaced"))
+    assert controller.events == ["EvictionBlocked"]
+    assert controller.requeuer.delay(job.pod.group) == 0
+
+
+@pytest.mark.parametrize("was_labelled", [True, False], ids=["label", "operator"])
+def test_restart_resets_only_the_priority_of_a_removed_label(controller, was_labelled):
+    notes = {naming.LABELLED_ANNOTATION: "true"} if was_labelled else {}
+    job = controller.add_job(suspend=True, notes=notes)
+    controller.queue(job, priority=PRIORITY_HIGH)
+    controller.serve(job)
+    controller.serve(job)
+    calls = controller.view.client.queue.prioritize.call_args_list
+    assert [call.args[0].priority for call in calls] == [PRIORITY_MEDIUM] * was_labelled
+
+
+def test_priority_label_is_recorded_and_says_that_it_cannot_preempt_with_a_claim(controller):
+    job = controller.add_job(suspend=True, pod=MOUNT, labels={naming.PRIORITY_LABEL: "high"})
+    controller.queue(job)
+    controller.serve(job)
+    ((_, patch),) = controller.patches
+    assert naming.LABELLED_ANNOTATION in patch["metadata"]["annotations"]
+    assert controller.events == ["InvalidLabel"]
+
+
+def test_similar_jobs_share_one_sample(controller):
+    first = controller.add_job("first", pod=SANDBOXED, suspend=True)
+    larger = SANDBOXED | {"containers": [container(cpu=3)]}
+    second = controller.add_job("second", pod=larger, suspend=True)
+    controller.serve(first)
+    controller.serve(second)
+    assert not controller.requester.submit.called
+    controller.add_pod("sample", first, **OVERHEAD)
+    for job in (first, second, second):
+        controller.serve(job)
+    assert [name for name, _ in controller.patches] == ["first"]
+    demands = [call.args[1] for call in controller.requester.submit.call_args_list]
+    assert [demand.resources["cpu"] for demand in demands] == [2_000, 4_000]
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_own_cordon_stays_during_a_maintenance_window(controller, monkeypatch, is_open):
+    registered = fleet_pb2.Node(
+        state=fleet_pb2.Node.STATE_CORDONED,
+        attributes={naming.CLUSTER_ATTRIBUTE: "test", naming.CORDON_ATTRIBUTE: "unschedulable"},
+        maintenance=[{"open": is_open}],
+    )
+    merge = AsyncMock()
+    monkeypatch.setattr(discovery, "find_node", AsyncMock(return_value=registered))
+    monkeypatch.setattr(discovery, "merge_node", merge)
+    controller.view.nodes.problem = controller.view.pods.problem = ""
+    nodes = discovery.NodeDiscovery(controller.view)
+    nodes.queue = Mock()
+    controller.run(nodes.reconcile("node"))
+    assert controller.view.client.fleet.uncordon.called != is_open
+    assert (
+        naming.CORDON_ATTRIBUTE in merge.call_args.args[1].merge.discovered.attributes
+    ) == is_open
+    assert nodes.queue.add_after.called == is_open
