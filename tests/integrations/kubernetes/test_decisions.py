@@ -212,6 +212,20 @@ def test_succeeded_index_is_repeated_only_if_its_job_never_counts_it(controller,
     assert controller.groups.may_request_alone(repeat) != is_counted
 
 
+@pytest.mark.parametrize(("completions", "is_needed"), [(2, False), (3, True)])
+def test_replacement_of_an_uncounted_success_starts_only_if_tasks_remain(
+    controller, completions, is_needed
+):
+    notes = {naming.MIN_SIZE_ANNOTATION: "1"}
+    job = controller.add_job(parallelism=2, completions=completions, notes=notes)
+    first, second = controller.grant(job, 2)
+    controller.add_pod("running", job, first)
+    controller.add_pod("done", job, second, phase="Succeeded")
+    replacement = controller.add_pod("replacement", job)
+    controller.serve(job)
+    assert controller.groups.may_request_alone(replacement) == is_needed
+
+
 @pytest.mark.parametrize(("cpu", "count", "untracked"), [(7, 1, 0), (8, 1, 1), (4, 2, 1)])
 def test_pods_are_untracked_only_without_room_and_a_refusal_is_passed_over(
     controller, cpu, count, untracked

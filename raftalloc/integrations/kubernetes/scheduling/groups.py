@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.model.admission import measure_quota_usage
-from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
+from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod, count_wanted
 from raftalloc.integrations.kubernetes.model.pods import parse_time
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
@@ -184,16 +184,27 @@ class GroupScheduler:
         return await self._requester.release(agent, ended, is_final=is_final)
 
     async def _drop_repeats(self, group: _Group) -> None:
-        """Delete the waiting pods whose index has succeeded, as it can while its pod is untracked."""
+        """Hold back the pods that replace a success, which a Job misses while its pod is untracked."""
         members = self._members.of(group.agent)
-        done = {(pod.owner, pod.index) for pod in members if pod.has_succeeded and pod.index}
-        for pod in [pod for pod in group.waiting if (pod.owner, pod.index) in done]:
-            job = self._jobs.owner_of(pod)
-            if job and job.has_completed(pod.index):
-                await pod_actions.evict_untracked(self._view.api, pod)
-            elif not job or self._has_persisted(group, ("repeat", pod.uid), CREATION_SECONDS):
-                continue  # The Job has not counted that success, so it needs this pod.
-            group.waiting.remove(pod)
+        existing = [pod for pod in group.waiting if not isinstance(pod, ExpectedPod)]
+        for job in group.jobs if existing else ():
+            own = [pod for pod in members if pod.owner == job.pod.uid]
+            done = {pod.index for pod in own if pod.has_succeeded}
+            waiting = [pod for pod in existing if pod.owner == job.pod.uid]
+            if not (done and waiting):
+                continue
+            if any(done):
+                repeats = [pod for pod in waiting if pod.index in done]
+            else:
+                room = count_wanted(job, own) - len(self._requeuer.disruptions.started_pods(job))
+                repeats = waiting[max(0, room) :]
+            for pod in repeats:
+                # Once it has counted the success, a Job deletes a surplus pod, but not a repeated index.
+                if pod.index and job.has_completed(pod.index):
+                    await pod_actions.evict_untracked(self._view.api, pod)
+                elif self._has_persisted(group, ("repeat", pod.uid), CREATION_SECONDS):
+                    continue  # The success was never counted, so the Job needs this pod.
+                group.waiting.remove(pod)
 
     def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
         """Return the real and expected pods that lack only a grant, oldest first. Report invalid Jobs."""
