@@ -249,11 +249,20 @@ def _parse_length(text: str, position: int) -> tuple[int, int]:
     return int(digits), colon + 1
 
 
+_SERIALIZED_PER_STEP = 256
+"""Work is counted in steps, because counting costs as much as serializing a default value."""
+
+
 def _serialized_type(serialize: Callable[[Any], str], parse: Callable[[str], Any]) -> FieldType:
     """Build a field type that stores each distinct value as one serialized string."""
 
     def split(values: Sequence[Any], strings: StringTableBuilder) -> list[Numbers]:
-        return _split_strings([serialize(value) for value in work.counted(values, 3)], strings)
+        texts: list[str] = []
+        for first in range(0, len(values), _SERIALIZED_PER_STEP):
+            step = values[first : first + _SERIALIZED_PER_STEP]
+            work.spend(3 * len(step))
+            texts += map(serialize, step)
+        return _split_strings(texts, strings)
 
     def join(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[Any]:
         return list(map(parse, _lookup_strings(streams[0], string_table)))
