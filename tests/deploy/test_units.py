@@ -49,4 +49,5 @@ def test_the_image_gets_every_file_and_extra_of_the_wheel():
     ignore_file = (ROOT / "deploy/Dockerfile.dockerignore").read_text()
     assert set(re.findall(r"^!(.+)$", ignore_file, re.MULTILINE)) == needed
     extras = set(re.search(r'"\.\[(.+)]"', DOCKERFILE)[1].split(","))
-    assert extras == set(PROJECT["project"]["optional-dependencies"]) - {"fast"}
+    # The MCP server runs beside a coding agent, over stdio.
+    assert extras == set(PROJECT["project"]["optional-dependencies"]) - {"fast", "mcp"}

@@ -80,22 +80,25 @@ SETUP = (
         RegisterNode(node_id, False, CAPACITY, attributes=(("pool", pool),), static=True)
         for node_id, pool in MEMBERS.items()
     ),
-    Reserve(
-        "series", "audit", "nightly", LOW, (("cpu", 1_000),), 0, 1_500, cron=CRON, timezone="UTC"
-    ),
 )
+_STANDBY = Reserve("setup", "audit", "nightly", LOW, (("cpu", 1_000),), 0, 1_500)
+TEMPLATES = (
+    replace(_STANDBY, cron=CRON, timezone="UTC"),
+    *(replace(_STANDBY, trigger=name, wait_ms=60_000) for name in TRIGGERS),
+)
+"""These exist from the start, so that even a short run books an occurrence and fires a trigger."""
 
 
 async def run_pool_clients(world: World) -> None:
     """Create the pools, then run the callers until cancelled."""
     admin = Caller(world, RandomSource(world.seed, "pools"), "pools", 1.0)
-    await asyncio.gather(
-        *(
-            admin.submit(command, Origin(key=f"p{number:031d}"))
-            for number, command in enumerate(SETUP[:-1])
+    for prefix, commands in (("p", SETUP), ("t", TEMPLATES)):
+        await asyncio.gather(
+            *(
+                admin.submit(command, Origin(key=f"{prefix}{number:031d}"))
+                for number, command in enumerate(commands)
+            )
         )
-    )
-    await admin.submit(SETUP[-1], Origin(key=f"{'series':0>32}"))
     async with asyncio.TaskGroup() as tasks:
         for number in range(2):
             for kind, think_seconds in ((Planner, 0.3), (Autoscaler, 0.6)):
