@@ -30,9 +30,12 @@ def load():
     return numba.njit(cache=True)(add)(1) == 2
 
 if __name__ == "__main__":
+    # Only record the priority: on a busy machine, the lowest gets no CPU time for minutes.
+    increments = []
+    os.nice = increments.append
     prepare()
     with open(__file__ + ".runs", "a") as runs:
-        print(os.nice(0), file=runs)
+        print(*increments, file=runs)
     from stand_in import load
     os._exit(0 if load() else 1)
 """
