@@ -231,7 +231,7 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         [
             reserve("z", start_ms=0, duration_ms=10, cpu=1, name="night"),
             allocate("z", cpu=1, reservation="night"),
-            reserve("z", start_ms=0, duration_ms=20, cpu=1, name="night"),
+            reserve("z", start_ms=0, duration_ms=20, cpu=1, name="night", priority=1),
         ],
         1000,
         ("name", "night"),

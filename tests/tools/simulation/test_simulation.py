@@ -42,7 +42,7 @@ def simulate(
 
 @pytest.mark.slow
 def test_short_runs_exercise_every_client_without_violations():
-    start, seeds = campaign(short=(16, 7), long=(0, 23))  # Both ranges include every client.
+    start, seeds = campaign(short=(13, 10), long=(0, 23))  # Both ranges include every client.
     code, report, output = simulate("--start", str(start), "--seeds", str(seeds), "--seconds", "6")
     assert report["violations"] == [], output
     assert code == 0

@@ -59,9 +59,8 @@ def count_draws(state: State, group: list[Reservation]) -> int:
 
 
 def in_use_rejection(state: State, name: str, group: list[Reservation]) -> Rejection:
-    field = "resources" if state.rules.flexible_bookings else "name"
     numbers = (("allocations", count_draws(state, group)),)
-    return Rejection(rejections.RESERVATION_IN_USE, field, name, numbers)
+    return Rejection(rejections.RESERVATION_IN_USE, "name", name, numbers)
 
 
 def applies(state: State, old: Reserve, new: Reserve, group: list[Reservation]) -> bool:

@@ -96,13 +96,9 @@ SPECS: Final = (
         category="FAILED_PRECONDITION",
         meaning="The change would end allocations that draw from the reservation's open window.",
         message="cannot change reservation {subject}: it is used by {allocations} allocations",
-        remedy="try again once they have ended, or cancel the reservation, which ends them",
-        variants=(
-            Variant(
-                "resources",
-                "reservation {subject} is used by {allocations} allocations, so only its size and end can change",
-                "keep its other settings and at least what is drawn, or try again once they have ended",
-            ),
+        remedy=(
+            "change only its size and end, keeping what is drawn (rules version 5), or try again once "
+            "they have ended"
         ),
     ),
     RejectionSpec(
