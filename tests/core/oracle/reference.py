@@ -289,6 +289,10 @@ class World(Limits, QueueOrder, NodeLoad):
         made = self.reservations[live.grant.reservation_id].made
         return made.node_id == live.grant.node_id and device in dict(made.devices)
 
+    def waits_above(self, priority: int) -> bool:
+        """Return whether a request waits for which a booking of this priority must leave room."""
+        return any(each.queued.priority > priority for each in self.waiting.values())
+
     def free(self, row_id: str, kind: str, at_ms: int | None = None) -> int:
         taken = sum(a for row, k, _, a in self.charges(at_ms, row_id) if (row, k) == (row_id, kind))
         return self.rows[row_id].capacity.get(kind, 0) - taken - self._planned(row_id, kind, at_ms)

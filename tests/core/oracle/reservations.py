@@ -40,7 +40,11 @@ def _check_booking(world: World, made: events.ReservationMade) -> None:
     """A booking prefers the best fit in free capacity. `check_guarantees` covers the other cases."""
     window = Request.of(made), made.start_ms, made.end_ms
     assert not _without_victims(world, made.priority).window_over_quota(*window)
-    if not (world.plans or world.holds(made.priority)) and not world.window_over_quota(*window):
+    if (
+        not (world.plans or world.holds(made.priority))
+        and not world.window_over_quota(*window)
+        and not world.waits_above(made.priority)
+    ):
         assert world.place_window(*window) in (None, (made.node_id, made.suppliers, made.devices))
 
 
