@@ -56,7 +56,7 @@ class ExtensionTrial:
         self._from_times = np.unique(np.maximum(ends, state.now_ms))
         self._suppliers: dict[int, tuple[BookingColumns, Profile]] = {}
         self._quota_times = self._times_with(state.reservations.bookings.starts())
-        # What the extensions add at each of those times, by quota row and kind column.
+        # The usage that extensions add at each of those times, by quota row and kind column.
         self._added: dict[tuple[int, int], Column] = {}
         self._charged_at = cache(partial(charged_at, state))
         self._quota_bookings = cache(self._find_quota_bookings)

@@ -1,6 +1,6 @@
 """Take a node or provider out of service for a future window.
 
-A maintenance window is a reservation of the whole node that nobody draws from and no quota pays for. It
+A maintenance window is a reservation of the whole node that has no draws and is charged to no quota. It
 is always accepted, and placement then admits only work that ends in time. A drain clears the rest:
 
     booked           other reservations move, or are at risk

@@ -159,7 +159,7 @@ class _Arrangement:
             else:
                 self._assume(reservation)
         for reservation in work.counted(displaced):
-            # Those that were put back since may have taken its other suppliers too.
+            # Check again: the neighbours that stay may have filled its other suppliers.
             if not self._move(reservation, self._short_suppliers(reservation)):
                 return reservation
         return None

@@ -169,7 +169,7 @@ class GroupScheduler:
         granted = [each for each in group.spare if each.state != Allocation.STATE_WAITING]
         used = [each for each in granted if each.id in used_ids]
         if any(job.minimum for job in group.jobs):
-            # What a gang has not used by the end of its first pod would go to successors.
+            # Include the gang's unused grants, or later pods would take them without a decision.
             request_ids = {each.request_id for each in used}
             ended_ids = {each.id for each in granted if each.request_id in request_ids}
         else:
