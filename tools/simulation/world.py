@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import Cordon, Origin, TakeLead
 from raftalloc.core.model.throttle import HOLD_MS
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from raftalloc.raft.membership import voter_ids
+from raftalloc.service.peers.divergence import VERIFY_TIMEOUT_SECONDS
 from tools.simulation.clients.access import AccessAdministrator
 from tools.simulation.clients.allocations import Caller, Reader, register_fleet
 from tools.simulation.clients.budgets import run_budget_races
@@ -110,6 +111,7 @@ class World:
         self.flipped = BitFlip()
         self._wiped = ""
         self._damaged_stores: set[str] = set()
+        self._recovery_seconds = RECOVERY_SECONDS
         self._nemesis = Nemesis(self, RandomSource(seed, "nemesis"), self.plan)
         self.network.on_sent = self._on_sent
         self.network.on_delivered = self._on_delivered
@@ -202,6 +204,7 @@ class World:
                 self.kill(replica_id)
             self.start(replica_id)
         started = self.loop.now
+        self._recovery_seconds = RECOVERY_SECONDS
         self._operator.is_stopping = True
         while self._may_keep_waiting(started) and not self._operator.is_idle:
             await self._advance(0.1)
@@ -217,7 +220,7 @@ class World:
             await self._advance(0.1)
         if not self._violation and not request.done():
             self.report_violation(
-                "liveness", f"nothing is decided for {RECOVERY_SECONDS:g} s after the faults"
+                "liveness", f"nothing is decided for {self._recovery_seconds:g} s after the faults"
             )
         self.counts["healed_ms"] += int((self.loop.now - started) * 1000)
         for task in tasks:
@@ -241,7 +244,7 @@ class World:
             self.report_violation("digests", f"{self.flipped.name} diverged without detection")
         statuses = ", ".join(self._describe(name) for name in self.ids)
         self.report_violation(
-            "liveness", f"replicas do not converge in {RECOVERY_SECONDS:g} s: {statuses}"
+            "liveness", f"replicas do not converge in {self._recovery_seconds:g} s: {statuses}"
         )
 
     async def _check_time_catches_up(self) -> None:
@@ -279,7 +282,15 @@ class World:
         return len(contents) > 1
 
     def _may_keep_waiting(self, started: float) -> bool:
-        return not self._finished.done() and self.loop.now < started + RECOVERY_SECONDS
+        return not self._finished.done() and self.loop.now < started + self._recovery_seconds
+
+    def _allow_for_verification(self, leader: ReplicaProcess, snapshot_index: int) -> None:
+        """Extend the recovery time by the wait before a snapshot that no majority could verify."""
+        voters = voter_ids(leader.raft.members)
+        running = [self.processes[name] for name in voters if name in self.processes]
+        verifiers = sum(process.raft.applied_index >= snapshot_index for process in running)
+        if 2 * verifiers <= len(voters):
+            self._recovery_seconds = RECOVERY_SECONDS + VERIFY_TIMEOUT_SECONDS
 
     def _has_converged(self) -> bool:
         expected = [name for name in self.ids if name not in self.flipped.halted]
@@ -505,6 +516,8 @@ class World:
         process = self.processes.get(sender)
         if process is not None and process.raft.core is not None:
             self._check(self.raft.on_sent, process, receiver, message)
+            if message["type"] == "snapshot_chunk":
+                self._allow_for_verification(process, message["index"])
 
     def _on_delivered(
         self, sender: str, receiver: str, message: dict[str, Any], data: bytes
