@@ -262,3 +262,23 @@ def test_the_ui_works_under_a_path_prefix(site):
     expect(figure(page.locator("main"), "Cost this month")).to_have_text("9.00")
     expect(page).to_have_url(re.compile("/tools/ra/$"))
     page.close()
+
+
+def test_a_team_whose_model_has_no_price_is_told_the_remedy(site):
+    site.run(site.manager.set_quota("lab", {}, budgets={"cost": "5/day"}))
+    caller = throttle_pb2.ThrottleCaller(name="azure", agent_id="lab_1", model="prod-chat")
+    request = throttle_pb2.AcquireRequest(caller=caller, cost={"tokens": 10})
+    with pytest.raises(Rejected, match="no price"):
+        site.run(site.manager.client.throttle.acquire(request))
+    page = site.sign_in(site.issue_token("carol", "agent", "lab")[0])
+    page.wait_for_selector(SETTLED)
+    notice = page.locator("main .note")
+    expect(notice).to_contain_text("no price for azure (model prod-chat)")
+    expect(site.visit("quota", page, name="lab").locator(".note")).to_contain_text("no price")
+    expect(cells(site.visit("bottlenecks", page), "Suggestion")).to_contain_text(
+        "--model prod-chat"
+    )
+    page.set_viewport_size({"width": 390, "height": 800})
+    site.visit("", page)
+    assert page.evaluate(FIND_CLIPPED) == []
+    page.context.close()

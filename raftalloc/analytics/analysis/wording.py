@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import Final
 
 from raftalloc.analytics.rollups import budget_scopes
 from raftalloc.analytics.rollups.capacity import causes
+from raftalloc.analytics.rollups.measures import OTHERS
+from raftalloc.analytics.rollups.unpriced_calls import MODEL_SCOPE_PREFIX
 from raftalloc.core.model import blockers, throttle
 from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.quantities import GPU, Vector, display_unit, unit_scale
+from raftalloc.core.model.rejections import UNPRICED_MODEL
 
 _NAMES_MAX: Final = 20
 _WORDING: Final = {
@@ -83,10 +87,14 @@ def split_name(cause: Blocker) -> tuple[str, str, list[str]]:
 
 def describe_cause(cause: Blocker, owner: str = "") -> str:
     """Describe a cause. `owner` replaces the words for the owner of a budget."""
+    if _is_unpriced(cause):
+        return f"no price for {_words(cause)['name']}, which a cost budget requires"
     return _wording(cause)[0].format_map(_words(cause) | ({"owner": owner} if owner else {}))
 
 
 def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ()) -> str:
+    if _is_unpriced(cause):
+        return _describe_pricing(cause)
     if split_name(cause)[1] == throttle.ALLOCATION_PREFIX:
         return "request a higher rate in the allocations"
     return _wording(cause)[1].format(
@@ -94,6 +102,24 @@ def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ())
         amount=amount or "what the requests need",
         nodes=describe_names(nodes) or "the nodes that suit the requests",
     )
+
+
+def _is_unpriced(cause: Blocker) -> bool:
+    return (cause.type, cause.kind) == (blockers.PROVIDER_HEALTH, UNPRICED_MODEL)
+
+
+def _describe_pricing(cause: Blocker) -> str:
+    provider, scope, _ = split_name(cause)
+    if provider == OTHERS:
+        return "set the prices that the callers' errors name"
+    tokens = [f"{provider}:input_tokens=PRICE", f"{provider}:output_tokens=PRICE"]
+    if model := scope.removeprefix(MODEL_SCOPE_PREFIX):
+        arguments = [*tokens, "--model", model]
+        otherwise = "use list prices with `raftalloc price import`"
+    else:
+        arguments = tokens
+        otherwise = f"set `{shlex.quote(f'{provider}:requests=PRICE')}` if the calls use no tokens"
+    return f"run `raftalloc price set {shlex.join(arguments)}`, per million, or {otherwise}"
 
 
 def _wording(cause: Blocker) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from raftalloc.analytics.rollups.facts import Admission
 from raftalloc.analytics.rollups.frames import Value
 from raftalloc.analytics.rollups.measures import (
     AGENT,
+    BLOCKER,
     KIND,
     MODEL,
     NODE,
@@ -31,7 +32,8 @@ from raftalloc.core.model.pricing import price_class
 
 Site = tuple[str, str, str]
 """A node or provider, its price class and its pool."""
-_BOUNDED: Final = (AGENT, WORKFLOW, SHAPE, SIZE, MODEL)
+_BOUNDED: Final = (AGENT, WORKFLOW, SHAPE, SIZE, MODEL, BLOCKER)
+"""Of the blockers, only those of unpriced calls are bounded, because callers choose their names."""
 
 
 class Labels:

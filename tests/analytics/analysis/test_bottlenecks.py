@@ -9,6 +9,7 @@ import pytest
 from raftalloc.analytics.analysis import bottlenecks
 from raftalloc.analytics.analysis.history import View
 from raftalloc.analytics.analysis.wording import describe_cause
+from raftalloc.analytics.rollups import facts
 from raftalloc.analytics.rollups.budget_scopes import scoped_blocker
 from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest
 from raftalloc.core.access.scope import Scope
@@ -255,3 +256,39 @@ def test_wait_for_a_held_budget_names_every_budget_that_may_cause_it(budgets, ow
     log.at(1, llm_call("w", 60, hold_ms=60_000), llm_call("w", 60, 1, wait=True))
     (found,) = rank(log)
     assert found.description == f"tokens budget of {owner}, held for calls in progress"
+
+
+def model_call(model, number=0, quota="chat"):
+    caller = throttle.Caller("llm", quota, quota, MEDIUM, model=model)
+    return throttle.AcquirePermit(caller, f"{quota}{model}{number}", (("tokens", 10),))
+
+
+def test_unpriced_model_is_named_with_the_prices_that_admit_its_calls():
+    log = budgeted(budgets={"cost": "5/day"})
+    log.at(1, model_call("my model"), model_call("my model", 1))
+    (found,) = rank(log)
+    assert found.description == "no price for llm (model my model), which a cost budget requires"
+    assert (found.name, found.scope, found.rejections) == ("llm", "model:my model", 2)
+    assert "llm:input_tokens=PRICE llm:output_tokens=PRICE --model 'my model'`" in found.suggestion
+
+
+def test_unpriced_api_without_a_model_is_offered_a_price_for_requests():
+    log = budgeted(budgets={"cost": "5/day"})
+    log.at(1, model_call(""))
+    (found,) = rank(log)
+    assert "`llm:requests=PRICE`" in found.suggestion
+
+
+def test_unpriced_calls_are_shown_only_to_their_own_tenant():
+    log = budgeted(budgets={"cost": "5/day"})
+    log.at(1, set_quota("other", budgets={"cost": "5/day"}))
+    log.at(2, model_call("mine"), model_call("theirs", quota="other"))
+    (found,) = rank(log, scope=Scope(("chat",)))
+    assert found.scope == "model:mine"
+
+
+def test_unpriced_models_beyond_the_bound_share_one_cause(monkeypatch):
+    monkeypatch.setattr(facts, "GROUPS_MAX", 1)
+    log = budgeted(budgets={"cost": "5/day"})
+    log.at(1, *map(model_call, "abc"))
+    assert [(each.name, each.rejections) for each in rank(log)] == [("(others)", 2), ("llm", 1)]

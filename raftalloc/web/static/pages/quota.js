@@ -3,7 +3,7 @@ import { DAY, capitalize, count, number, percent, unit } from "../format.js";
 import { route, url } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
-import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
+import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { empty, facts, fullTime, loaded, muted, noticeList, panel } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { table } from "../widgets/table.js";
@@ -38,7 +38,7 @@ export default {
         actionButton("Edit", reason, () => editQuota(result.data, offered)),
       ],
       content: [
-        noticeList([...budgetNotices(applicable), ...workflowNotices(workflowBudgets(quota), name)]),
+        noticeList([...priceNotices(name), ...budgetNotices(applicable), ...workflowNotices(workflowBudgets(quota), name)]),
         hasCalls && spendingTiles(use, name),
         (quota.kinds.length > 0 || !hasCalls) && panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
         h("div.grid.main-side", panel("Budgets", budgets(name, applicable)), panel("Settings", settingList(quota, settings, listing))),

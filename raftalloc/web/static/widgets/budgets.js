@@ -4,11 +4,12 @@ import { h } from "../dom.js";
 import { HOUR, budget, count, duration, percent, relative, words } from "../format.js";
 import { now, route } from "../router.js";
 import { query } from "../store.js";
-import { link, meter, moment, muted, quotaLink } from "./layout.js";
+import { link, meter, moment, muted, quotaLink, sentence } from "./layout.js";
 import { table } from "./table.js";
 
 const REFUSAL_MS = HOUR;
 const WORKFLOW_NOTICES_MAX = 3;
+const PRICE_NOTICES_MAX = 3;
 const NO_WORKFLOW = "(none)";
 
 /** Returns a quota's budgets, each with the name of its quota and whether the caller may open that. */
@@ -30,6 +31,8 @@ export const budgetPeriod = ({ period, length_ms }) => ({ ROLLING: duration(leng
 /** Equal arguments let a page and its notices share one query. */
 export const queryBottlenecks = (last_ms, quota = "") => query("bottlenecks", { last_ms, quota, limit: 50 });
 
+const recentBottlenecks = (quota) => (!route.at && queryBottlenecks(REFUSAL_MS, quota).data?.bottlenecks) || [];
+
 /** Says which budgets refuse work or have passed a warning threshold. */
 export function budgetNotices(rows) {
   const notice = (row) => {
@@ -48,14 +51,22 @@ export function budgetNotices(rows) {
  * A call that exceeds the rest is refused, so a balance alone does not show every stopped workflow.
  */
 export function workflowNotices(rows, quota = "") {
-  const { bottlenecks = [] } = (!route.at && queryBottlenecks(REFUSAL_MS, quota).data) || {};
-  const refused = bottlenecks.flatMap(({ name, kind, workflows }) => workflows.map((workflow) => ({ quota: name, kind, workflow, state: "refused work in the last hour" })));
+  const refused = recentBottlenecks(quota).flatMap(({ name, kind, workflows }) => workflows.map((workflow) => ({ quota: name, kind, workflow, state: "refused work in the last hour" })));
   const exhausted = rows.filter((row) => row.left_unit_s <= 0).map((row) => ({ ...row, kind: row.budget.kind, state: "is exhausted" }));
   const stopped = [...Map.groupBy([...refused, ...exhausted], (each) => JSON.stringify([each.quota, each.kind, workflowId(each.workflow)])).values()];
   const notice = ([each]) =>
     h("p.note", { role: "status" }, h("strong", `The ${each.kind} budget of workflow `, budgetWorkflow(each), ` ${each.state}.`), " Each workflow in ", h("bdi", each.quota), " has its own.");
   const rest = stopped.length - WORKFLOW_NOTICES_MAX;
   return [...stopped.slice(0, WORKFLOW_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more workflow budget")}.`)];
+}
+
+/** Names the models whose calls a cost budget has refused for lack of a price. Such calls spend nothing, so no balance shows them. */
+export function priceNotices(quota = "") {
+  const unpriced = recentBottlenecks(quota).filter(({ kind }) => kind === "UNPRICED_MODEL");
+  const notice = ({ description, suggestion }) =>
+    h("p.note", { role: "status" }, h("strong", `Calls were refused in the last hour: ${description}. `), sentence(suggestion), ".");
+  const rest = unpriced.length - PRICE_NOTICES_MAX;
+  return [...unpriced.slice(0, PRICE_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more model")}.`)];
 }
 
 export function budgetMeter(row, label) {

@@ -1,0 +1,47 @@
+"""Count the calls that a cost budget refused because their model has no price.
+
+Their events name no caller, so it is read from the command. The blocker has the type of a provider that takes
+no calls, which earlier releases can also describe.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import Final
+
+from raftalloc.analytics.rollups.facts import Facts
+from raftalloc.analytics.rollups.labels import Labels
+from raftalloc.analytics.rollups.measures import BLOCKER, REJECTIONS
+from raftalloc.core.codec import entries
+from raftalloc.core.model.blockers import PROVIDER_HEALTH, SCOPE_SEPARATOR, Blocker
+from raftalloc.core.model.events import Refused
+from raftalloc.core.model.rejections import UNPRICED_MODEL
+from raftalloc.core.model.throttle import AcquirePermit, Caller, DrawRate
+
+MODEL_SCOPE_PREFIX: Final = "model:"
+
+
+def count_unpriced_calls(
+    at_ms: int, block: entries.Block, rejections: Sequence[Refused], labels: Labels, facts: Facts
+) -> None:
+    if not (block.entry and any(each.code == UNPRICED_MODEL for each in rejections)):
+        return
+    envelopes = entries.decode_entry(block.entry).envelopes
+    causes = entries.event_causes(block.events, Refused)
+    for event, cause in zip(rejections, causes, strict=True):
+        if event.code != UNPRICED_MODEL or cause < 0:
+            continue
+        if isinstance(command := envelopes[cause].command, DrawRate | AcquirePermit):
+            caller = command.caller
+            name = labels.admissions[BLOCKER].admit(_name(event, caller))
+            blocker = Blocker(PROVIDER_HEALTH, UNPRICED_MODEL, str(name)).encode()
+            owner = labels.owner(caller.agent_type, caller.agent_id, caller.workflow_id)
+            facts.add(at_ms, REJECTIONS, {**owner, BLOCKER: blocker}, 1)
+
+
+def _name(event: Refused, caller: Caller) -> str:
+    # A caller under an allocation need not name its provider, but the subject starts with PROVIDER:DIMENSION.
+    provider = shlex.split(event.subject)[0].rpartition(":")[0]
+    scope = f"{SCOPE_SEPARATOR}{MODEL_SCOPE_PREFIX}{caller.model}" if caller.model else ""
+    return provider + scope
