@@ -33,6 +33,7 @@ class GrantedRates:
             caller = throttle_pb2.ThrottleCaller(
                 name=kind.partition(".")[2] or kind,
                 agent_id=allocation.agent_id,
+                agent_type=allocation.agent_type,  # Reports attribute a rejection by this.
                 priority=allocation.priority,
                 allocation_id=allocation.id,
             )
