@@ -332,7 +332,8 @@ class Call(Exchange):
         if usage.estimated:
             # A guess must not drain a shared bucket of tokens that the provider does not count.
             reserved = counting.on_admission(estimate, plan.cache.cached_share)
-            output = max(reserved.output_tokens, min(estimate.output, DEFAULT_OUTPUT_TOKENS))
+            output = reserved.output_tokens // counting.output_weight
+            output = max(output, min(estimate.output, DEFAULT_OUTPUT_TOKENS))
             counted = reader.usage(Tokens(reserved.input_tokens, output))
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
 

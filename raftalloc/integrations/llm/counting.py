@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
@@ -31,12 +32,14 @@ class Counting:
         counts_output: Whether output is part of the total.
         counts_cache_reads: Whether cached input counts.
         minimum_tokens: The total that stays charged, however little the call uses.
+        output_weight: The times that each generated token counts in the total.
     """
 
     reserves_output: bool
     counts_output: bool
     counts_cache_reads: bool
     minimum_tokens: int
+    output_weight: int
 
     def on_admission(self, estimate: Tokens, cached_share: float) -> Charge:
         # One token is enough to make the call wait while a bucket is in debt.
@@ -49,7 +52,7 @@ class Counting:
         counted = usage.input + usage.cache_write + usage.cache_write_1h
         if self.counts_cache_reads:
             counted += usage.cache_read
-        total = counted + usage.output if self.counts_output else counted
+        total = counted + usage.output * self.output_weight if self.counts_output else counted
         return Charge(max(total, self.minimum_tokens), counted, usage.output)
 
 
@@ -75,4 +78,10 @@ def choose_counting(
         minimum += estimate.input
     counts_output = provider.counts_output or reserves_output
     counts_reads = provider.counts_cache_reads and re.search(provider.counts_cache_reads, model)
-    return Counting(reserves_output, counts_output, bool(counts_reads), minimum)
+    weight = _output_weight(provider.output_weights, model) if provider.output_weights else 1
+    return Counting(reserves_output, counts_output, bool(counts_reads), minimum, weight)
+
+
+@functools.lru_cache(256)
+def _output_weight(weights: tuple[tuple[str, int], ...], model: str) -> int:
+    return next((weight for pattern, weight in weights if re.search(pattern, model)), 1)

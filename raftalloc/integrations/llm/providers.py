@@ -39,6 +39,8 @@ class Provider:
         path: Matches a part of the URL path.
         counts_output: Whether output counts against the rate of total tokens.
         counts_cache_reads: Matches a part of the name of each model whose cached input counts.
+        output_weights: Pairs of a pattern for a part of a model's name, and the times that each of its
+            output tokens counts in the end. The first match applies, and the default is 1.
         limits_per_model: Whether a 429 covers only the requested model, even if it names none.
         rejected_key: Matches the start of the type, a reason or the message of a 400 or 403 that is
             about the API key. A 401 always is.
@@ -49,6 +51,7 @@ class Provider:
     output_limit: OutputLimit = OutputLimit.MINIMUM
     counts_output: bool = True
     counts_cache_reads: str = "^"
+    output_weights: tuple[tuple[str, int], ...] = ()
     limits_per_model: bool = True
     rejected_key: str = ""
     error_format: ErrorFormat = ErrorFormat.OPENAI
@@ -98,6 +101,8 @@ GEMINI: Final = Provider(
 
 # Counting: "How Quota Reservation Works" in
 #   https://github.com/aws/agent-toolkit-for-aws/blob/main/skills/core-skills/amazon-bedrock/references/quota-health.md
+# Output weights: the same section applies the "burndown rate" at settlement only. The rates are known only from
+#   quotations of https://docs.aws.amazon.com/bedrock/latest/userguide/quotas-token-burndown.html, from late 2026.
 # 429: https://docs.aws.amazon.com/bedrock/latest/userguide/quotas-runtime.html
 # Key: the types are in https://docs.aws.amazon.com/bedrock/latest/userguide/troubleshooting-api-error-codes.html.
 #   `AccessDeniedException` also denies a single model, so its message decides. The messages are known only from
@@ -108,6 +113,11 @@ BEDROCK: Final = Provider(
     path=r"/model(/[^/]+){1,3}/(converse|invoke|count-tokens)",
     output_limit=OutputLimit.RESERVED,
     counts_cache_reads="",
+    output_weights=(
+        (r"claude-[a-z]+-4-8\b", 15),
+        (r"claude-(opus-5(-5)?|sonnet-5|fable-5-[12])\b(?!-\d\b)|gpt-5\.6-(sol|terra|luna)", 10),
+        (r"claude-(3|[a-z]+-4)\b", 5),
+    ),
     rejected_key=(
         r"InvalidClientTokenId|IncompleteSignature|Authentication failed|Invalid API Key format"
         r"|Bearer Token has expired|The security token included in the request is"

@@ -392,3 +392,10 @@ def test_a_refused_attachment_is_free(attempt, status):
     refused.call.on_chunk(b'{"error": {"message": "no"}}')
     refused.call.on_chunk(b"")
     assert refused.permit.settle.call_args.kwargs["usage"].input == 0
+
+
+def test_an_unanswered_bedrock_call_counts_no_more_than_it_reserved(attempt):
+    model = "anthropic.claude-sonnet-4-6"
+    lost = attempt("aws", f"/model/{model}/converse", model=model, max_tokens=32_000)
+    lost.call.end(httpx.ReadTimeout("failed"))
+    assert lost.permit.settle.call_args.kwargs["tokens"] == 32_001

@@ -73,6 +73,25 @@ def test_tokens_count_as_the_provider_counts_them(host, path, options, admitted,
 
 
 @pytest.mark.parametrize(
+    ("model", "weight"),
+    [
+        ("anthropic.claude-3-7-sonnet-20250219-v1:0", 5),
+        ("us.anthropic.claude-sonnet-4-20250514-v1:0", 5),
+        ("arn:aws:bedrock:r:1:inference-profile/eu.anthropic.claude-haiku-4-5-20251001-v1:0", 5),
+        ("global.anthropic.claude-opus-4-8-v1:0", 15),
+        ("global.anthropic.claude-sonnet-5-v1:0", 10),
+        ("global.anthropic.claude-opus-5-5", 10),
+        ("global.openai.gpt-5.6-sol", 10),
+        ("openai.gpt-oss-120b-1:0", 1),
+    ],
+)
+def test_bedrock_applies_its_burndown_rate_only_to_generated_output(model, weight):
+    planned = plan(BEDROCK_HOST, f"/model/{model}/converse", model="")
+    assert planned.counting.on_admission(planned.estimate, 0).tokens == 5100
+    assert planned.counting.on_settlement(TokenUsage(input=70, output=7)).tokens == 70 + 7 * weight
+
+
+@pytest.mark.parametrize(
     ("host", "path", "model", "error", "scope"),
     [
         ("api.openai.com", CHAT, "large", {}, "MODEL"),

@@ -50,6 +50,12 @@ def test_one_models_429_pauses_only_that_model(team, manager, provider, path, er
             {"usage": {"inputTokens": 150, "outputTokens": 50}},
             200,
         ),
+        (
+            CONVERSE.format("us.anthropic.claude-sonnet-4-6"),
+            {"messages": [words(150)], "inferenceConfig": {"maxTokens": 32_000}},
+            {"usage": {"inputTokens": 150, "outputTokens": 50}},
+            400,
+        ),
     ],
 )
 def test_an_unused_output_limit_does_not_drain_the_token_rate(
