@@ -311,13 +311,16 @@ class Call(Exchange):
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
             return {**Charge()._asdict(), "usage": TokenUsage()}
-        typical, _, unreported = self.quote.forecast
-        expected = Tokens(typical.input + unreported, typical.output)
-        hidden = 0
-        if not (reader.complete or reader.is_background):  # It was interrupted.
-            now = self._ended_at or _clock.monotonic()
+        typical, cautious, unreported = self.quote.forecast
+        # Without a limit, the output may be longer than expected.
+        visible = reader.document_tokens if estimate.output and not plan.limit[1] else 0
+        expected = Tokens(typical.input + unreported, max(typical.output, visible))
+        now = self._ended_at or _clock.monotonic()
+        hidden = self.quote.generated(self._silence(now)).output
+        if reader.complete and reader.shows_output:  # The estimate only caps hidden reasoning.
+            expected = Tokens(expected.input, cautious.output)
+        elif not (reader.complete or reader.is_background):  # It was interrupted.
             expected = self.quote.generated(now - self._started_at)
-            hidden = self.quote.generated(self._silence(now)).output
             is_immediate = now - self._started_at < DELIVERY_SECONDS
             if is_immediate and isinstance(error, self._errors.disconnects):
                 expected = Tokens(typical.input, expected.output)
@@ -333,7 +336,7 @@ class Call(Exchange):
             # A guess must not drain a shared bucket of tokens that the provider does not count.
             reserved = counting.on_admission(estimate, plan.cache.cached_share)
             output = reserved.output_tokens // counting.output_weight
-            output = max(output, min(estimate.output, DEFAULT_OUTPUT_TOKENS))
+            output = max(output, min(estimate.output, DEFAULT_OUTPUT_TOKENS), visible)
             counted = reader.usage(Tokens(reserved.input_tokens, output))
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
 

@@ -7,6 +7,7 @@ import operator
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.llm.billable import Counts
+from raftalloc.integrations.llm.content import OUTPUT_FIELDS, measure_content
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.hosted_tools import HostedTools
@@ -22,20 +23,6 @@ if TYPE_CHECKING:
 _FINAL_EVENTS: Final = (DONE, "message_stop", "response.completed", "response.incomplete")
 _USAGE_EVENTS: Final = ("transcript.text.done", "speech.audio.done", "image_generation.completed")
 _UNFINISHED: Final = ("queued", "in_progress")
-_CONTENT_FIELDS: Final = (
-    "arguments", "content", "delta", "name", "partial_json", "reasoning", "reasoning_content",
-    "refusal", "text", "thinking", "transcript",
-)  # fmt: skip
-_REASONING_FIELDS: Final = frozenset(
-    (
-        "reasoning",
-        "reasoning_content",
-        "reasoning_details",
-        "reasoningContent",
-        "thinking",
-        "thought",
-    )
-)
 _NO_TOOLS: Final = HostedTools()
 _ID_LENGTH_MAX: Final = 1_024
 
@@ -52,6 +39,7 @@ class ResponseReader:
         exact_counts: The final counts, once `usage` has found them to be exact.
         reported: The provider's own counts.
         answer_events: The number of events with content other than reasoning or its summary.
+        document_tokens: The estimated content of a whole response that reported no output.
     """
 
     def __init__(self, content_type: str = "", header_usage: JsonObject | None = None) -> None:
@@ -62,6 +50,7 @@ class ResponseReader:
         self.exact_counts: Counts | None = None
         self.reported = ReportedUsage()
         self.answer_events = 0
+        self.document_tokens = 0
         self._tool_use: ToolUse | None = None
         framing = stream_framing(content_type)
         self._is_stream = framing is not None
@@ -98,6 +87,7 @@ class ResponseReader:
                 self._read_event(document)
             else:
                 self._read_document(document)
+                self.document_tokens += self._unreported_tokens(document)
         if chunk:
             return
         if not self._is_stream:
@@ -123,6 +113,7 @@ class ResponseReader:
         """
         if self.shows_output:
             streamed = max(-(-self._content_bytes // BYTES_PER_TOKEN), self._deltas)
+            streamed = max(streamed, self.document_tokens)
             output = max(streamed, min(streamed + hidden_output, estimate.output))
             estimate = Tokens(estimate.input, output)
         counts, is_exact = self.reported.resolve(estimate, is_final=self._has_final_usage)
@@ -150,6 +141,8 @@ class ResponseReader:
             bool(response or message or choices) or "delta" in event or is_preamble
         )
         has_usage = self._read_document(response or message or event)
+        if response:  # A gateway may send the output only in the last event.
+            self.document_tokens = self._unreported_tokens(response)
         has_own_usage = has_usage and not (response or message)
         if not kind.endswith("audio.delta"):
             self._measure(choices, event.get("delta"), is_reasoning="reasoning" in kind)
@@ -188,26 +181,18 @@ class ResponseReader:
             self._tool_use.update(document)
         return self.reported.update(document)
 
+    def _unreported_tokens(self, document: JsonObject) -> int:
+        if self.reported.has_output:
+            return 0
+        size, _ = measure_content({field: document.get(field) for field in OUTPUT_FIELDS})
+        return -(-size // BYTES_PER_TOKEN)
+
     def _measure(self, choices: list[object], delta: object, *, is_reasoning: bool) -> None:
-        pending: list[tuple[str, object]] = [("choices", choices), ("delta", delta)]
-        texts = set()  # Gateways repeat reasoning under several names.
-        while pending:
-            field, value = pending.pop()
-            if not value:
-                continue
-            if field in _REASONING_FIELDS:
-                is_reasoning = True
-            if isinstance(value, str):
-                if field in _CONTENT_FIELDS:
-                    texts.add(value)
-            elif isinstance(value, dict):
-                pending += value.items()
-            elif isinstance(value, list):
-                pending += [(field, item) for item in value]
-        if texts:
-            self._content_bytes += sum(len(text.encode(errors="replace")) for text in texts)
+        size, has_reasoning = measure_content({"choices": choices, "delta": delta})
+        if size:
+            self._content_bytes += size
             self._deltas += 1
-            self.answer_events += not is_reasoning
+            self.answer_events += not (is_reasoning or has_reasoning)
             self._has_final_usage = self._usage_is_current = False
 
 

@@ -47,6 +47,10 @@ class ReportedUsage:
         return any(self._counts.values()) or bool(self.details.units or self.details.parts)
 
     @property
+    def has_output(self) -> bool:
+        return bool(self._counts.get("output"))
+
+    @property
     def used_cache(self) -> bool:
         return bool(self._counts.get("cache_read") or self._counts.get("cache_write"))
 

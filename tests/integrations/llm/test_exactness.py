@@ -399,3 +399,52 @@ def test_an_unanswered_bedrock_call_counts_no_more_than_it_reserved(attempt):
     lost = attempt("aws", f"/model/{model}/converse", model=model, max_tokens=32_000)
     lost.call.end(httpx.ReadTimeout("failed"))
     assert lost.permit.settle.call_args.kwargs["tokens"] == 32_001
+
+
+LONG = words(5_000)
+FUNCTION_CALL = {"content": {"parts": [{"functionCall": {"args": {"body": LONG}}}]}}
+OUTPUT = {"output": [{"type": "message", "content": [{"text": LONG}]}]}
+
+
+def billed_output(ended):
+    return ended.permit.settle.call_args.kwargs["usage"].output
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"choices": [{"message": {"content": LONG}}]},
+        {"choices": [{"text": LONG}], "usage": {"prompt_tokens": 5}},
+        {"content": [{"type": "tool_use", "input": {"body": LONG}}]},
+        {"candidates": [FUNCTION_CALL]},
+        OUTPUT,
+        [{"candidates": [{"content": {"parts": [{"text": words(2_500)}]}}]}] * 2,
+    ],
+)
+@pytest.mark.parametrize(("limit", "output"), [(None, 5_000), (4_000, 4_000)])
+def test_a_response_without_usage_costs_at_least_its_content(attempt, document, limit, output):
+    answered = attempt(max_output_tokens=limit)
+    answered.json(document)
+    assert billed_output(answered) == pytest.approx(output, abs=1)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        {"candidates": [FUNCTION_CALL]},
+        {"delta": {"toolUse": {"input": LONG}}},
+        {"choices": [{"delta": {"tool_calls": [{"custom": {"input": LONG}}]}}]},
+        {"type": "response.completed", "response": OUTPUT},
+    ],
+)
+def test_a_stream_without_usage_costs_all_its_content(attempt, event):
+    streamed = attempt(stream=True)
+    streamed.stream(event)
+    assert billed_output(streamed) == pytest.approx(5_000, abs=1)
+
+
+@pytest.mark.parametrize(("limit", "output"), [(None, 2_010), (500, 500)])
+def test_a_finished_stream_without_usage_costs_its_hidden_reasoning(attempt, limit, output):
+    streamed = attempt(stream=True, max_output_tokens=limit)
+    streamed.interrupt(CREATED, 20, ANSWER, {"type": "response.completed", "response": {}})
+    assert billed_output(streamed) == output
