@@ -83,8 +83,10 @@ class Meter:
 
     def plan_body(self, path: str, body: JsonObject, host: str = "") -> Plan:
         """Return the expected cost of a parsed request that needs a permit."""
-        estimate = _check_estimate(self._estimate(path, body))
+        estimate = self._estimate(path, body)
         is_own_estimate = self._estimate is not estimate_tokens
+        if is_own_estimate:
+            estimate = _check_estimate(estimate)
         hides_cost = endpoints.hides_cost(path, body) and not (is_own_estimate and any(estimate))
         runs_model = any(estimate) or hides_cost or endpoints.runs_model(path, body)
         model = endpoints.model_name(path, body) if runs_model else ""
