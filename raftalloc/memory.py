@@ -7,7 +7,7 @@ import gc
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
@@ -90,24 +90,30 @@ def drop_tracebacks(error: Error) -> Error:
     return error
 
 
-def pace_garbage_collection() -> None:
+def pace_garbage_collection(*, is_polled: bool = False) -> Callable[[], bool]:
     """Allow a full collection only when the heap has doubled since the previous one.
 
     Python schedules one by the number of objects that grew old, even if they have since been freed.
     Every idle connection creates such objects, so a thousand agents would cause a pause every few seconds.
+
+    Returns a function that says whether one is due. With `is_polled`, the caller chooses the moment for
+    it, and Python collects only a heap that has tripled.
     """
-    surviving_blocks = sys.getallocatedblocks()
+    growth_max = 3 if is_polled else 2
+    blocks = surviving_blocks = sys.getallocatedblocks()
 
     def on_collection(phase: str, info: dict[str, int]) -> None:
-        nonlocal surviving_blocks
+        nonlocal blocks, surviving_blocks
         if phase == "stop" and info["generation"]:
             blocks = sys.getallocatedblocks()
             if info["generation"] == 2:
                 surviving_blocks = blocks
-            gc.set_threshold(*_YOUNG_THRESHOLDS, 0 if blocks >= 2 * surviving_blocks else _NEVER)
+            is_allowed = blocks >= growth_max * surviving_blocks
+            gc.set_threshold(*_YOUNG_THRESHOLDS, 0 if is_allowed else _NEVER)
 
     gc.set_threshold(*_YOUNG_THRESHOLDS, _NEVER)
     gc.callbacks.append(on_collection)
+    return lambda: blocks >= 2 * surviving_blocks
 
 
 @contextmanager

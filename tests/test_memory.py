@@ -72,7 +72,7 @@ import gc, sys
 from collections import deque
 from raftalloc.memory import pace_garbage_collection
 
-pace_garbage_collection()
+is_due = pace_garbage_collection(is_polled="polled" in sys.argv)
 recent, peak = deque(maxlen=50_000), 0
 for _ in range(100):
     for _ in range(10_000):
@@ -80,12 +80,16 @@ for _ in range(100):
         cycle.append(cycle)
         recent.append(cycle)
     peak = max(peak, sys.getallocatedblocks())
+    if "collects" in sys.argv and is_due():
+        gc.collect()
 gc.collect()
 print(peak / sys.getallocatedblocks())
 """
 
 
 @pytest.mark.slow
-def test_paced_collection_bounds_old_cyclic_garbage():
-    peak_to_live = float(subprocess.check_output([sys.executable, "-c", PACED_PROGRAM]))
-    assert 1.5 < peak_to_live < 4
+@pytest.mark.parametrize(("mode", "bound"), [("", 4), ("polled collects", 4), ("polled", 5)])
+def test_paced_collection_bounds_old_cyclic_garbage(mode, bound):
+    command = [sys.executable, "-c", PACED_PROGRAM, *mode.split()]
+    peak_to_live = float(subprocess.check_output(command))
+    assert 1.5 < peak_to_live < bound

@@ -45,7 +45,7 @@ from raftalloc.system import explain_bind_failure
 from raftalloc.telemetry.logs import configure, get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from raftalloc.config import Config, Replica
     from raftalloc.ports import Clock
@@ -100,7 +100,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         configure(config.logging.level, config.logging.format, replica.replica_id)
         keep_freed_memory()
-        pace_garbage_collection()
         signals = StopSignals(config.timeouts.shutdown_ms / 1000, EXIT_SOFTWARE)
         with _detect_dns_outage(replica), closing(signals):
             uvloop.run(serve(config, replica, os.path.abspath(directory), system_ports(), signals))
@@ -127,6 +126,7 @@ async def serve(
     signals.install(partial(loop.call_soon_threadsafe, stop.set))
     if not await _wait_for_dns(config, replica, stop):
         return
+    is_collection_due = pace_garbage_collection(is_polled=True)
     connections_max = raise_descriptor_limit()
     KERNEL_LOADER.start()  # Overlaps with event store startup.
     running = await open_replica(
@@ -153,7 +153,7 @@ async def serve(
         asyncio.create_task(watch_credentials(running.credentials, ports.clock)),
         asyncio.create_task(running.leader_probe.run(ports.clock)),
         asyncio.create_task(watch_connections(connections_max, ports.clock)),
-        asyncio.create_task(_trim_heap(ports.clock)),
+        asyncio.create_task(_free_memory(running, is_collection_due, ports.clock)),
     ]
     try:
         await _listen(config, replica, grpc_server, http_server)
@@ -169,10 +169,15 @@ async def serve(
         await _shut_down(config, running, grpc_server, http_server)
 
 
-async def _trim_heap(clock: Clock) -> None:
+async def _free_memory(
+    running: RunningReplica, is_collection_due: Callable[[], bool], clock: Clock
+) -> None:
     trimmer = HeapTrimmer()
     while True:
         await clock.sleep(_TRIM_POLL_SECONDS)
+        if is_collection_due():
+            # With thousands of connections, this can outlast an election timeout.
+            await running.run_blocking(gc.collect)
         trimmer.poll(_TRIM_POLL_SECONDS)
 
 

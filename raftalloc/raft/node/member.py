@@ -47,6 +47,7 @@ CATCH_UP_PAUSE_SECONDS: Final = 0.002
 iterations, each of which would otherwise wait for a batch.
 """
 GOSSIP_SECONDS: Final = 1.0
+PAUSE_NOTICE_HEARTBEATS: Final = 2
 _POLL_SECONDS: Final = 0.01
 
 
@@ -293,6 +294,19 @@ class RaftNode:
             core.close()
         fail_futures(self._pending, OutcomeUnknown("this replica has stopped"))
         fail_futures(self._pending_reads, NoLeader("this replica has stopped"))
+
+    async def run_blocking(self, work: Callable[[], object]) -> None:
+        """Run work that blocks the event loop. A leader first warns its followers, to avoid an election."""
+        core = self._core
+        if core is None or core.is_alone or not core.raft.is_leader:
+            work()
+            return
+        core.replicator.expects_pause = True
+        try:
+            await self.clock.sleep(PAUSE_NOTICE_HEARTBEATS * core.raft.heartbeat_seconds)
+            work()
+        finally:
+            core.replicator.expects_pause = False
 
     def compact(self, index: int) -> None:
         """Allow compaction up to `index`, which must be applied and in a durable snapshot."""

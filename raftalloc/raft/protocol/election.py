@@ -40,7 +40,7 @@ FAST_TIMEOUT_FRACTION: Final = 0.2
 PROBE_AFTER_HEARTBEATS: Final = 1.5
 """Silence before the first probe of the leader's host, in heartbeat intervals."""
 BUSY_ELECTION_TIMEOUTS: Final = 2
-"""Silence tolerated while a large entry is applied, in maximum election timeouts."""
+"""Silence tolerated from a busy leader, in maximum election timeouts."""
 DISK_STALL_ELECTION_TIMEOUTS: Final = 4
 """A leader steps down after this many maximum election timeouts without disk progress."""
 
@@ -184,7 +184,7 @@ class Election:
         return self._leader_contact_at > raft.now() - raft.election_min_seconds
 
     def on_leader_contact(self, *, is_busy: bool = False) -> None:
-        """Record a message from the leader. A busy leader is about to apply a large entry."""
+        """Record a message from the leader. A busy leader is about to block its event loop."""
         raft = self._raft
         self._won_pre_vote_term = 0
         self._leader_contact_at = now = raft.now()

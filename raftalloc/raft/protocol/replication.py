@@ -12,6 +12,7 @@ Responses from other terms do not reach the library, and a late one undoes no pr
 The commit index travels with the next entries or heartbeat, never ahead of a reply. Until the
 leader has applied a large entry, its messages are marked `busy`. With few cores, replicas finish
 such an entry at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
+The same mark announces other long steps, such as a full garbage collection.
 """
 
 from __future__ import annotations
@@ -113,6 +114,8 @@ class Replicator:
         self._recipients: set[Peer] = set()
         self._batches: dict[int, tuple[list[Entry], int]] = {}
         self._last_large_entry = (0, 0)  # (term, index)
+        self.expects_pause = False
+        """Whether this process is about to block its event loop."""
         configurations.on_peer_reset.append(self._forget)
 
     # Sending
@@ -178,7 +181,8 @@ class Replicator:
         self._transmit(node, message)
 
     def _transmit(self, node: Peer, message: Message) -> None:
-        if self._last_large_entry > (message["term"], self._raft.applied_index):
+        has_large_entry = self._last_large_entry > (message["term"], self._raft.applied_index)
+        if has_large_entry or self.expects_pause:
             message["busy"] = True
         self._transport.send(node, message)
 

@@ -236,6 +236,10 @@ class RunningReplica:
         credentials = self.credentials
         return credentials.expiry_including(self.leader_probe.certificate) if credentials else {}
 
+    async def run_blocking(self, work: Callable[[], object]) -> None:
+        """Run work that blocks the event loop, without losing leadership."""
+        await self._consensus.run_blocking(work)
+
     async def transfer_leadership(self) -> None:
         """Transfer leadership, if held, so that clients need not wait for an election."""
         if (
