@@ -74,11 +74,19 @@ def measure(context: Context) -> None:
                 if baseline and case == "paced" and "free" not in cases:
                     _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
                 if baseline and case not in _WITHOUT_BASELINE:
-                    _measure_case(context, baseline, _BASELINE_PREFIX, case, run)
+                    _measure_baseline(context, baseline, case, run)
                 _measure_case(context, ROOT, "", case, run)
     finally:
         if not context.quick:
             _compare_with_targets(context.figures)
+
+
+def _measure_baseline(context: Context, tree: Path, case: str, run: int) -> None:
+    """Go on without the release's figures if it fails. Its garbage collection can cause an election."""
+    try:
+        _measure_case(context, tree, _BASELINE_PREFIX, case, run)
+    except AssertionError as error:
+        context.log(f"{case}: {BASELINE} failed: {error}")
 
 
 def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int) -> None:
