@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc import Priority, ResourceRequest, SyncResourceManager
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.acquire import Acquirer
 from raftalloc.errors import InvalidRequest
 from tests.manager.fleet import list_allocations, until_pending
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
@@ -53,6 +54,34 @@ def test_cancelling_withdraws_and_releases_the_batch(embedded, run):
                 manager.allocate_many([request(2, wait=60), request(3)], largest_first=True)
             )
             await until_pending(manager, "job_1")
+            call.cancel()
+            await asyncio.wait([call])
+            assert await list_allocations(manager, "job_1") == []
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("largest_first", [False, True])
+def test_cancelling_waits_for_the_slowest_rollback(embedded, run, monkeypatch, largest_first):
+    withdraw = Acquirer._withdraw
+
+    async def withdraw_slowly(*arguments):
+        await asyncio.sleep(next(delays))
+        return await withdraw(*arguments)
+
+    delays = iter([0, 0.1])
+    monkeypatch.setattr(Acquirer, "_withdraw", withdraw_slowly)
+
+    async def scenario():
+        async with embedded() as manager:
+            await manager.register_node("n", {"cpu": 4})
+            await manager.allocate_resources(
+                ResourceRequest(agent_id="other", resources={"cpu": 4})
+            )
+            requests = [request(2, wait=60), request(3, wait=60)]
+            call = asyncio.create_task(manager.allocate_many(requests, largest_first=largest_first))
+            while len(await list_allocations(manager, "job_1")) < 2:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
             call.cancel()
             await asyncio.wait([call])
             assert await list_allocations(manager, "job_1") == []

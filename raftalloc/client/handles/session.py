@@ -110,8 +110,13 @@ class Session:
     async def gather(self, calls: Iterable[Awaitable[Allocation]]) -> list[Allocation]:
         """Await allocations concurrently. If one raises, withdraw or release the others."""
         tasks = [asyncio.ensure_future(call) for call in calls]
+        if not tasks:
+            return []
         try:
-            return await asyncio.gather(*tasks)
+            # `asyncio.gather` would also cancel the tasks, and a second cancellation stops a task
+            # from waiting for its rollback.
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            return [task.result() for task in tasks if task.done()]
         except BaseException:
             await self.cleanups.run(_abandon(tasks))
             raise
