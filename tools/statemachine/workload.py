@@ -747,7 +747,8 @@ class Workload:
                 throttle.Feedback(billing_error="no_credit", scope=scope),
                 throttle.Feedback(retry_after_ms=90_000, scope=scope),
                 throttle.Feedback(successes=1, remaining=self.cost(), remaining_age_ms=100),
-                *[throttle.Feedback()] * 6,
+                throttle.Feedback(rate_limited=1, scope=throttle.STOPS_MODEL),
+                *[throttle.Feedback()] * 5,
             )
         return self.pick(
             throttle.Feedback(successes=1),

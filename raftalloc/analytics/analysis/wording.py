@@ -9,7 +9,6 @@ from typing import Final
 from raftalloc.analytics.rollups import budget_scopes
 from raftalloc.analytics.rollups.capacity import causes
 from raftalloc.analytics.rollups.measures import OTHERS
-from raftalloc.analytics.rollups.unpriced_calls import MODEL_SCOPE_PREFIX
 from raftalloc.core.model import blockers, throttle
 from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.quantities import GPU, Vector, display_unit, unit_scale
@@ -113,7 +112,7 @@ def _describe_pricing(cause: Blocker) -> str:
     if provider == OTHERS:
         return "set the prices that the callers' errors name"
     tokens = [f"{provider}:input_tokens=PRICE", f"{provider}:output_tokens=PRICE"]
-    if model := scope.removeprefix(MODEL_SCOPE_PREFIX):
+    if model := scope.removeprefix(throttle.MODEL_PREFIX):
         arguments = [*tokens, "--model", model]
         otherwise = "use list prices with `raftalloc price import`"
     else:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from typing import Final
 
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.labels import Labels
@@ -17,9 +16,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model.blockers import PROVIDER_HEALTH, SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.rejections import UNPRICED_MODEL
-from raftalloc.core.model.throttle import AcquirePermit, Caller, DrawRate
-
-MODEL_SCOPE_PREFIX: Final = "model:"
+from raftalloc.core.model.throttle import MODEL_PREFIX, AcquirePermit, Caller, DrawRate
 
 
 def count_unpriced_calls(
@@ -43,5 +40,5 @@ def count_unpriced_calls(
 def _name(event: Refused, caller: Caller) -> str:
     # A caller under an allocation need not name its provider, but the subject starts with PROVIDER:DIMENSION.
     provider = shlex.split(event.subject)[0].rpartition(":")[0]
-    scope = f"{SCOPE_SEPARATOR}{MODEL_SCOPE_PREFIX}{caller.model}" if caller.model else ""
+    scope = f"{SCOPE_SEPARATOR}{MODEL_PREFIX}{caller.model}" if caller.model else ""
     return provider + scope

@@ -321,7 +321,7 @@ Global___ProviderStatus: _TypeAlias = ProviderStatus  # noqa: Y015
 
 @_typing.final
 class CircuitStatus(_message.Message):
-    """An open breaker, pause or billing block that stops only some of a provider's calls."""
+    """An open breaker, pause, billing block or lowered rate that affects only some of a provider's calls."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

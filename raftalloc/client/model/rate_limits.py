@@ -77,7 +77,7 @@ class RateBucket:
 
 @dataclass(frozen=True, slots=True)
 class StoppedCalls:
-    """An open breaker, pause or billing block that stops only some of a provider's calls.
+    """An open breaker, pause, billing block or lowered rate that affects only some of a provider's calls.
 
     An empty `quota`, `agent_id` or `model` matches all. See `RateLimit` for the other attributes.
     """
@@ -88,6 +88,7 @@ class StoppedCalls:
     breaker_state: str
     paused_until: datetime | None
     billing_error: str
+    rate_percent: int = 100
 
     @classmethod
     def of(cls, message: throttle_pb2.CircuitStatus) -> StoppedCalls:
@@ -99,6 +100,7 @@ class StoppedCalls:
             breaker_state=message.status.breaker,
             paused_until=to_datetime(message.status.paused_until_ms),
             billing_error=message.status.billing_error,
+            rate_percent=message.status.rate_percent,
         )
 
 
@@ -123,7 +125,7 @@ class RateLimit:
         concurrency: The most requests in flight at once, or None.
         in_flight: The number of those slots that are taken.
         own_account: Whether the quota's errors are kept apart from those of other callers.
-        stopped: The first 100 stops of single quotas, agents and models.
+        stopped: The first 100 stops of single quotas, agents and models, including lowered rates.
         stopped_count: The number of such stops.
     """
 

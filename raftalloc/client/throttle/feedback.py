@@ -36,9 +36,9 @@ class ErrorScope(Enum):
     """The calls that a 429, a Retry-After or a billing error stops.
 
     Attributes:
-        LIMIT: All calls under the caller's widest limit. Only this scope lowers the shared rate.
+        LIMIT: All calls under the caller's widest limit. A 429 also lowers the shared rate.
         QUOTA: Calls under the caller's quota, as for a project's spending cap.
-        MODEL: Calls to the same model, or the caller's own if it named none.
+        MODEL: Calls to the same model, or the caller's own if it named none. A 429 also lowers the model's rate.
         CALLER: Calls of the calling agent.
     """
 

@@ -23,7 +23,7 @@ def apply_health_event(state: State, provider: Provider, event: events.HealthEve
     if isinstance(event, events.CallsReported) and event.team:
         tallies.count(provider, event, state.now_ms)
         return
-    circuit = WHOLE_PROVIDER if isinstance(event, events.RateAdapted) else events.circuit_of(event)
+    circuit = events.circuit_of(event)
     if isinstance(event, events.BreakerChanged) and event.state == OPEN:
         tallies.clear(provider, circuit)
     before = provider.health_of(circuit)

@@ -141,8 +141,8 @@ def _update_lease(limit: Limit, event: events.RateDrawn) -> Limit:
 
 def _apply_health_event(state: State, provider: Provider, event: events.HealthEvent) -> None:
     if isinstance(event, events.RateAdapted):
-        # Refill at the old rate up to now.
-        limit = _load(state, provider, PROVIDER_SCOPE)
+        # Refill at the old rate up to now. The circuit's label is the scope of its limit.
+        limit = _load(state, provider, events.circuit_of(event).label)
         _store(state, provider, _drain(limit) if event.episode_until_ms else limit)
     elif isinstance(event, events.ProviderPaused) and PROVIDER_SCOPE not in provider.limits:
         # An empty limit keeps the provider, and its sweep removes both after the pause.

@@ -23,6 +23,8 @@ UNRESERVED_SCOPE: Final = "unreserved"
 QUOTA_PREFIX: Final = "quota:"
 AGENT_PREFIX: Final = "agent:"
 ALLOCATION_PREFIX: Final = "allocation:"
+MODEL_PREFIX: Final = "model:"
+"""The calls to one model, while 429s have lowered its rate. The scope is the label of its circuit."""
 TENANT_PREFIX: Final = "tenant:"
 """A tenant's copy of an agent's limit. It has the same settings and its own buckets."""
 

@@ -222,7 +222,7 @@ class BreakerChanged:
 
 @dataclass(frozen=True, slots=True)
 class RateAdapted:
-    """Adaptive throttling changed a provider's rate.
+    """Adaptive throttling changed the rate of a provider or of one of its models.
 
     Attributes:
         name: The provider.
@@ -230,6 +230,7 @@ class RateAdapted:
         cause: `RATE_LIMITED`, `RECOVERY` or `OPERATOR`.
         next_ms: Time of the next increase, or 0 at the full rate.
         episode_until_ms: For a cut, the time until which further 429s cause no other cut.
+        model: The model, or empty for the whole provider.
     """
 
     name: str
@@ -237,6 +238,7 @@ class RateAdapted:
     cause: str
     next_ms: int = 0
     episode_until_ms: int = 0
+    model: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,5 +372,7 @@ ThrottleEvent = (
 )
 
 
-def circuit_of(event: CircuitEvent | CircuitRemoved) -> Circuit:
+def circuit_of(event: HealthEvent | CircuitRemoved) -> Circuit:
+    if isinstance(event, RateAdapted):
+        return Circuit(model=event.model)
     return Circuit(event.quota, event.agent, event.model)

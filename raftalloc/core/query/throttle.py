@@ -115,7 +115,8 @@ def limit_statuses(
             waiters[scope] = waiters.get(scope, 0) + 1
     stopped: dict[str, list[tuple[Circuit, Health]]] = {}
     for circuit, found in work.counted(provider.circuits.items(), 5):
-        if found.is_stopped(now_ms) and (is_visible is None or is_visible(circuit)):
+        is_restricted = found.is_stopped(now_ms) or found.percent < 100
+        if is_restricted and (is_visible is None or is_visible(circuit)):
             quotas = quota_chain(state, circuit.quota) if circuit.quota else ()
             for scope in (
                 throttle.PROVIDER_SCOPE,
@@ -214,10 +215,10 @@ def describe(state: State, name: str, throttled: Throttled) -> str:
             f"the rest of a {throttled.dimension} budget of quota {quota} is held for other calls"
         )
     provider = state.throttle.provider(name)
-    status = (
-        provider.health
-        if throttled.dimension
-        else provider.health_of(Circuit.from_label(throttled.scope))
+    is_model = throttled.scope.startswith(throttle.MODEL_PREFIX)
+    names_circuit = is_model or not throttled.dimension
+    status = provider.health_of(
+        Circuit.from_label(throttled.scope) if names_circuit else WHOLE_PROVIDER
     )
     message = _MESSAGES[throttled.reason].format(
         name=name,
@@ -227,5 +228,6 @@ def describe(state: State, name: str, throttled: Throttled) -> str:
         error=status.billing_error,
     )
     if throttled.dimension and status.percent < 100:
-        return f"{message}; 429s have lowered the provider's rate to {status.percent}%"
+        owner = "model" if is_model else "provider"
+        return f"{message}; 429s have lowered the {owner}'s rate to {status.percent}%"
     return message

@@ -6,11 +6,12 @@ chosen so that the level gains exactly `rate` per millisecond.
 Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they
 depend on the configuration, the set-aside that is leased to clients for outages (`fallback`), an
 AIMD cut after 429 responses (`health`) and the allocations. So each read builds the buckets afresh,
-and gives each its stored level plus the refill since then. There are three kinds:
+and gives each its stored level plus the refill since then. There are four kinds:
 
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
     unreserved  the provider's request rate less that of all allocations, for the other callers
+    model       a percentage of the provider's rates, while 429s have lowered one model's
 
 Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per
 minute has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as
@@ -29,12 +30,14 @@ from typing import Final
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttle import (
     ALLOCATION_PREFIX,
+    MODEL_PREFIX,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
     RATES_MAX,
     REQUESTS,
     SLOTS,
     UNRESERVED_SCOPE,
+    Circuit,
     LimitSpec,
     add_costs,
     cost_dimension,
@@ -73,7 +76,7 @@ def _is_as_configured(provider: Provider, limit: Limit) -> bool:
     spec = limit.spec
     # The rate is reduced by a set-aside, present or still leased, or by an AIMD cut.
     is_reduced = spec.fallback_percent or limit.leased_spec.rates or provider.health.percent < 100
-    # A limit without rates is deleted, or derived from the allocations.
+    # A limit without rates is deleted or derived.
     if is_reduced or limit.retired or not spec.rates:
         return False
     # The stored buckets may still reflect a reduction that has ended.
@@ -96,6 +99,8 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
         return limit._replace(updated_ms=now_ms, buckets=buckets)
     if scope.startswith(ALLOCATION_PREFIX):
         rebuilt = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
+    elif scope.startswith(MODEL_PREFIX):
+        rebuilt = _model_buckets(provider, Circuit.from_label(scope))
     else:
         rebuilt = _configured_buckets(provider, limit)
     buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in rebuilt)
@@ -204,8 +209,8 @@ def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
     amounts = dict(cost)
     longest = 0
     for limit in limits:
-        if limit.scope == UNRESERVED_SCOPE:
-            continue  # It grows whenever an allocation ends.
+        if limit.scope == UNRESERVED_SCOPE or limit.scope.startswith(MODEL_PREFIX):
+            continue  # It grows whenever an allocation ends, or the model's rate recovers.
         prepaid = dict(limit.prepaid)
         full_rates = {
             (rate.dimension, rate.period_ms): rate.amount * MILLI for rate in limit.spec.rates
@@ -272,6 +277,17 @@ def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
         burst = max(0, rate.burst - aside_burst)
         buckets.append(Bucket(rate.dimension, rate.period_ms, refill, burst).with_tokens(burst))
     return buckets
+
+
+def _model_buckets(provider: Provider, circuit: Circuit) -> list[Bucket]:
+    """Build the provider's buckets at a model's lowered rate."""
+    whole = provider.limits.get(PROVIDER_SCOPE) or Limit(PROVIDER_SCOPE)
+    percent = provider.health_of(circuit).percent
+    return [
+        bucket._replace(rate=max(1, bucket.rate * percent // 100))
+        for bucket in _configured_buckets(provider, whole)
+        if bucket.dimension != SLOTS
+    ]
 
 
 def _unreserved_buckets(

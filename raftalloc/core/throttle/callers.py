@@ -2,11 +2,14 @@
 
 A call must pass every limit on its route. From narrowest to widest, those that exist of:
 
-1. its allocation's rate, if it calls under one
-2. its agent's limit
-3. the limits of its quota and of each quota above
-4. the rate that allocations leave unreserved, if it has no allocation
-5. the provider's limit
+1. its model's rate, while 429s have lowered it
+2. its allocation's rate, if it calls under one
+3. its agent's limit
+4. the limits of its quota and of each quota above
+5. the rate that allocations leave unreserved, if it has no allocation
+6. the provider's limit
+
+The model comes first so that a caller that waits for it holds up no call to another model.
 
 Agent IDs are private to a tenant, so each tenant gets its own copy of an agent's limit.
 """
@@ -22,7 +25,7 @@ from raftalloc.core.model import rejections, throttle
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import Caller, describe_limit
+from raftalloc.core.model.throttle import Caller, Circuit, describe_limit
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.quota.spending import find_tariffs
 from raftalloc.core.state.quotas.tenancy import tenant_of
@@ -99,7 +102,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
     return Route(
         provider,
-        tuple(scopes),
+        _with_model(provider, caller.model, scopes),
         caller.agent_id,
         caller.priority,
         caller.agent_type,
@@ -134,8 +137,9 @@ def recorded_route(provider: Provider, record: RateDrawn) -> Route:
 def current_route(state: State, record: RateDrawn) -> Route | Rejection:
     """Return the route that a holder would get if it requested tokens again."""
     allocation_id = 0
-    if record.rank == ALLOCATION_RANK:  # Its narrowest scope is then the allocation's.
-        allocation_id = int(record.scopes[0].removeprefix(throttle.ALLOCATION_PREFIX))
+    for scope in record.scopes:
+        if scope.startswith(throttle.ALLOCATION_PREFIX):
+            allocation_id = int(scope.removeprefix(throttle.ALLOCATION_PREFIX))
     caller = Caller(
         record.name, record.agent, record.agent_type, record.rank, allocation_id, record.model
     )
@@ -178,9 +182,18 @@ def _allocation_route(
     scopes += _shared_scopes(state, provider, quota)
     own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
-    return Route(
-        provider, (own_scope, *scopes), agent_id, ALLOCATION_RANK, quota, workflow, caller.model
-    )
+    all_scopes = _with_model(provider, caller.model, [own_scope, *scopes])
+    return Route(provider, all_scopes, agent_id, ALLOCATION_RANK, quota, workflow, caller.model)
+
+
+def _with_model(provider: Provider, model: str, scopes: list[str]) -> tuple[str, ...]:
+    """Put the model's scope first if its rate is lowered, unless the caller has its own account."""
+    if model and provider.circuits:
+        circuit = Circuit(model=model)
+        is_lowered = provider.health_of(circuit).percent < 100 and provider.spec().rates
+        if is_lowered and not any(provider.spec(scope).own_account for scope in scopes):
+            return circuit.label, *scopes
+    return tuple(scopes)
 
 
 def _agent_scopes(

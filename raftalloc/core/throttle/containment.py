@@ -78,10 +78,10 @@ def _lift(report: Report) -> Iterator[HealthEvent]:
         if provider.health_of(circuit).is_probe_due(report.now_ms):
             yield ProviderResumed(provider.name, *circuit, cause="PROBES_SUCCEEDED")
             rate_percent = provider.health_of(circuit).percent
-            if rate_percent < 100:  # AIMD has cut the whole provider's rate.
+            if rate_percent < 100:
                 # The next increase was scheduled for after the whole pause. Setting the same rate
                 # again brings it forward.
-                yield health.adapt(provider, rate_percent, "RECOVERY", report.now_ms)
+                yield health.adapt(provider, circuit, rate_percent, "RECOVERY", report.now_ms)
 
 
 def _block(report: Report) -> Iterator[HealthEvent]:
@@ -110,7 +110,7 @@ def _billed_circuit(report: Report) -> Circuit:
 
 
 def _pause(report: Report) -> Iterator[HealthEvent]:
-    """Pause a circuit. A long pause is confined and probed, and a provider-wide 429 also cuts the rate."""
+    """Pause a circuit. A long pause is confined and probed, and a 429 may also cut the rate."""
     provider = report.provider
     circuit = _scoped_circuit(report)
     now_ms = report.now_ms
@@ -125,8 +125,18 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
     extends_pause = until_ms > provider.health_of(circuit).paused_until_ms
     if (probe_ms or extends_pause) and can_record(provider, circuit):
         yield ProviderPaused(provider.name, until_ms, report.principal, *circuit, probe_ms, suspect)
-    if circuit == WHOLE_PROVIDER and report.feedback.rate_limited:
-        yield from health.cut_rate(provider, until_ms, now_ms)
+    if report.feedback.rate_limited and _has_rate(report, circuit):
+        yield from health.cut_rate(provider, circuit, until_ms, now_ms)
+
+
+def _has_rate(report: Report, circuit: Circuit) -> bool:
+    """Return whether AIMD applies to a circuit: the whole provider, or all calls to one model."""
+    if circuit == WHOLE_PROVIDER:
+        return True
+    is_model = not (circuit.quota or circuit.agent)
+    return (
+        is_model and report.member.state.rules.model_rates and can_record(report.provider, circuit)
+    )
 
 
 def _scoped_circuit(report: Report) -> Circuit:

@@ -31,7 +31,7 @@ from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttle import Throttled, add_costs, cost_dimension, subtract_costs
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import Bucket, Limit
-from raftalloc.core.state.throttle.sleepers import awaited_scope
+from raftalloc.core.state.throttle.sleepers import awaited_scope, earmarked_scopes
 from raftalloc.core.throttle.callers import Route
 
 EARMARKS_MAX: Final = 256
@@ -251,7 +251,7 @@ class FairQueue:
         earmarked: dict[tuple[str, str], int] = {}  # By (scope, dimension), for pollers only.
         for rival in self._rivals:
             if self._is_ahead(rival, tie_breaker):
-                for scope in rival.scopes[: rival.claim_depth]:
+                for scope in earmarked_scopes(rival):
                     for dimension, amount in rival.claim:
                         earmarked[scope, dimension] = earmarked.get((scope, dimension), 0) + amount
         # Sleepers are sorted by (negated rank, tag, holder).

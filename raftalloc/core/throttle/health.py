@@ -9,7 +9,8 @@ probes. It closes once enough of them have succeeded, and opens again if one fai
 
 AIMD adapts the provider's rate to 429s. All the 429s of one *episode* cause a single cut, and the
 rate never falls below `min_percent`. For example, with the defaults a 429 halves the rate. Once its
-pause is over, the rate regains 10 percentage points every 5 seconds.
+pause is over, the rate regains 10 percentage points every 5 seconds. A model's rate adapts in the same
+way, as a percentage of the provider's.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def report(
         if until_ms > provider.health.paused_until_ms:
             yield ProviderPaused(provider.name, until_ms, principal)
         if feedback.rate_limited:
-            yield from cut_rate(provider, until_ms, now_ms)
+            yield from cut_rate(provider, WHOLE_PROVIDER, until_ms, now_ms)
     policy = provider.spec().breaker
     is_counting = provider.health.breaker == CLOSED and not policy.disabled
     if is_counting and (feedback.successes or feedback.failures):
@@ -144,31 +145,33 @@ def count_probe_success(
 def on_deadline(provider: Provider, circuit: Circuit, now_ms: int) -> HealthEvent | CircuitRemoved:
     """Start probing an open breaker, forget an idle circuit, or step toward the full rate.
 
-    A circuit has one timer. Unless it is the breaker's, it is the time to remove a narrower circuit,
-    or to raise the rate of the whole provider, which is the only circuit that has a rate.
+    A circuit has one timer. Unless it is the breaker's, it is the time to raise a lowered rate, or else
+    to remove a circuit other than the whole provider.
     """
     health = provider.health_of(circuit)
     if 0 < health.open_until_ms <= now_ms:
         return BreakerChanged(
             provider.name, HALF_OPEN, "TIMEOUT", _NO_END, *circuit, health.opened_by
         )
-    if circuit != WHOLE_PROVIDER:
+    if not health.increase_ms:
         return CircuitRemoved(provider.name, *circuit)
-    percent = provider.health.percent + provider.spec().adaptive.increase_percent
-    return adapt(provider, min(100, percent), "RECOVERY", now_ms)
+    percent = health.percent + provider.spec().adaptive.increase_percent
+    return adapt(provider, circuit, min(100, percent), "RECOVERY", now_ms)
 
 
 def on_policy_changed(provider: Provider, now_ms: int) -> Iterator[HealthEvent]:
     """Bring the breaker and the rate within a new configuration."""
     spec = provider.spec()
-    for circuit, health in [(WHOLE_PROVIDER, provider.health), *provider.circuits.items()]:
+    healths = [(WHOLE_PROVIDER, provider.health), *provider.circuits.items()]
+    for circuit, health in healths:
         # The new policy may need fewer successful probes than there have been already.
         probes_done = health.breaker == HALF_OPEN and health.counts.calls >= spec.breaker.probes
         if probes_done or (spec.breaker.disabled and health.breaker != CLOSED):
             yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
     floor = 100 if spec.adaptive.disabled else spec.adaptive.min_percent
-    if provider.health.percent < floor:
-        yield adapt(provider, floor, "OPERATOR", now_ms)
+    for circuit, health in healths:
+        if health.percent < floor:
+            yield adapt(provider, circuit, floor, "OPERATOR", now_ms)
 
 
 def resume(provider: Provider, circuit: Circuit) -> Iterator[HealthEvent]:
@@ -176,9 +179,8 @@ def resume(provider: Provider, circuit: Circuit) -> Iterator[HealthEvent]:
     yield ProviderResumed(provider.name, *circuit)
     if provider.health_of(circuit).breaker != CLOSED:
         yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
-    # Only the whole provider's rate is ever cut, so the event needs no circuit.
     if provider.health_of(circuit).percent < 100:
-        yield RateAdapted(provider.name, 100, "OPERATOR")
+        yield RateAdapted(provider.name, 100, "OPERATOR", model=circuit.model)
 
 
 def pause_ms(feedback: Feedback) -> int:
@@ -186,25 +188,32 @@ def pause_ms(feedback: Feedback) -> int:
     return min(feedback.retry_after_ms or PAUSE_MS_DEFAULT, PAUSE_MS_MAX)
 
 
-def cut_rate(provider: Provider, until_ms: int, now_ms: int) -> Iterator[HealthEvent]:
-    """Lower the rate once for an episode of 429s whose pause ends at `until_ms`."""
+def cut_rate(
+    provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
+) -> Iterator[HealthEvent]:
+    """Lower a provider's or a model's rate, once for an episode of 429s whose pause ends at `until_ms`."""
     spec = provider.spec()
-    health = provider.health
+    health = provider.health_of(circuit)
     adapts = spec.rates and not spec.adaptive.disabled
     if adapts and now_ms >= health.episode_until_ms:
         lowered = health.percent * (100 - spec.adaptive.decrease_percent) // 100
         percent = max(spec.adaptive.min_percent, lowered)
         # Tokens granted before the cut can be spent for `SPEND_MS`, and their 429s say nothing new.
         episode_until_ms = until_ms + throttle.SPEND_MS
-        yield adapt(provider, percent, "RATE_LIMITED", now_ms, episode_until_ms)
+        yield adapt(provider, circuit, percent, "RATE_LIMITED", now_ms, episode_until_ms)
 
 
 def adapt(
-    provider: Provider, percent: int, cause: str, now_ms: int, episode_until_ms: int = 0
+    provider: Provider,
+    circuit: Circuit,
+    percent: int,
+    cause: str,
+    now_ms: int,
+    episode_until_ms: int = 0,
 ) -> RateAdapted:
     """Build the event that sets the rate and, below 100%, schedules an increase for after any pause."""
     next_ms = 0
     if percent < 100:
-        resumes_ms = max(now_ms, provider.health.paused_until_ms)
+        resumes_ms = max(now_ms, provider.health_of(circuit).paused_until_ms)
         next_ms = resumes_ms + provider.spec().adaptive.interval_ms
-    return RateAdapted(provider.name, percent, cause, next_ms, episode_until_ms)
+    return RateAdapted(provider.name, percent, cause, next_ms, episode_until_ms, circuit.model)

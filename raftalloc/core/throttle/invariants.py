@@ -80,12 +80,11 @@ def _check_limits(provider: Provider) -> Iterator[str]:
 
 def _check_health(provider: Provider) -> Iterator[str]:
     """Check that the rate is in bounds, and that timers and probes exist only in their own states."""
-    health = provider.health
-    if not provider.spec().adaptive.min_percent <= health.percent <= 100:
-        yield f"the rate of {health.percent}% is out of bounds"
-    if (health.percent < 100) != bool(health.increase_ms):
-        yield "the recovery timer does not match the rate"
-    for circuit_health in (health, *provider.circuits.values()):
+    for circuit_health in (provider.health, *provider.circuits.values()):
+        if not provider.spec().adaptive.min_percent <= circuit_health.percent <= 100:
+            yield f"the rate of {circuit_health.percent}% is out of bounds"
+        if (circuit_health.percent < 100) != bool(circuit_health.increase_ms):
+            yield "the recovery timer does not match the rate"
         if (circuit_health.breaker == OPEN) != bool(circuit_health.open_until_ms):
             yield "the breaker's timer does not match its state"
         # Probes test a half-open breaker, or a block or long pause, which sets `probe_ms`.

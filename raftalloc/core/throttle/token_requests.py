@@ -261,6 +261,9 @@ def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     if record.reason == BUDGET_HELD:
         quota = scope.removeprefix(throttle.QUOTA_PREFIX)
         blocker = blockers.Blocker(blockers.BUDGET, record.limiting_dimension, quota)
+    elif scope.startswith(throttle.MODEL_PREFIX) and record.limiting_dimension:
+        # The provider's 429s cause this wait, and a higher limit would only bring more of them.
+        blocker = blockers.Blocker(blockers.PROVIDER_HEALTH, throttle.PAUSED, record.name)
     elif record.limiting_dimension:
         limit_name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))
         blocker = blockers.Blocker(blockers.RATE_LIMIT, record.limiting_dimension, limit_name)

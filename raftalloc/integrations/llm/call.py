@@ -75,7 +75,6 @@ class Plan(NamedTuple):
         limit: The name and value of its output limit, if it has one.
         hides_cost: Whether its response will not tell what it cost.
         limits_per_model: Whether any 429 covers only its model.
-        deployment: The deployment or the model that its path names, if any.
     """
 
     model: str
@@ -90,7 +89,6 @@ class Plan(NamedTuple):
     limit: tuple[str, int]
     hides_cost: bool
     limits_per_model: bool
-    deployment: str
 
 
 class Quote(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -12,7 +11,6 @@ from raftalloc import CallOutcome, TokenUsage
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.llm.admission import Admission
-from raftalloc.integrations.llm.backoff import Backoff
 from raftalloc.integrations.llm.billable import Counts
 from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Quote, Retrieval, Sweeper
 from raftalloc.integrations.llm.counting import choose_counting
@@ -62,7 +60,6 @@ class Meter:
         self._unfinished: Recent[Call] = Recent()
         self._sweeper = Sweeper(may_abandon=sweeps)
         self._forecaster = Forecaster()
-        self._backoff = Backoff(SystemClock().monotonic)
         self._has_prices = False
 
     def plan(
@@ -115,7 +112,7 @@ class Meter:
                 tools=tools is not None,
             )
         tier = find_tier(body)
-        deployment = endpoints.model_in_path(path)[: endpoints.MODEL_LENGTH_MAX]
+        per_model = provider.limits_per_model or bool(endpoints.model_in_path(path))
         return Plan(
             model,
             estimate,
@@ -128,8 +125,7 @@ class Meter:
             tools,
             limit,
             hides_cost,
-            provider.limits_per_model or bool(deployment),
-            deployment,
+            per_model,
         )
 
     async def admit(
@@ -137,8 +133,6 @@ class Meter:
     ) -> Call:
         """Wait for a permit. Raises `RaftallocError`."""
         admission = Admission(limiter.name, timeout)
-        for delay in self._backoff.delays(_backoff_key(limiter.name, caller, plan), timeout):
-            await asyncio.sleep(delay)
         while True:
             pricing = await limiter.pricing(plan.model, timeout=admission.time_left())
             if not self._has_prices and (known := pricing()) and known.list_provider:
@@ -156,8 +150,6 @@ class Meter:
     def admit_blocking(self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None) -> Call:
         """See `admit`."""
         admission = Admission(limiter.name, timeout)
-        for delay in self._backoff.delays(_backoff_key(limiter.name, "", plan), timeout):
-            time.sleep(delay)
         while True:
             quote = self.quote(plan, limiter.pricing(plan.model, timeout=admission.time_left()))
             arguments = admission.acquire_arguments(quote)
@@ -184,15 +176,7 @@ class Meter:
             if tool or plan.hides_cost:
                 permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
                 raise unpriced_tool(limit, tool) if tool else unmetered_call(limit, plan.model)
-        key = _backoff_key(limit, quote.caller, plan)
-        sent_at = self._backoff.on_sent(key)
-
-        def on_settled(call: Call, reader: ResponseReader) -> None:
-            if call.feedback and call.feedback.needs_backoff:
-                self._backoff.on_refused(key, sent_at)
-            self._on_settled(call, reader)
-
-        call = Call(permit, quote, self._errors, on_settled)
+        call = Call(permit, quote, self._errors, self._on_settled)
         self._sweeper.watch(call)
         return call
 
@@ -216,11 +200,6 @@ class Meter:
         self._forecaster.record(quote.caller, plan.model, plan.estimate, plan.unknowns, actual)
         if response_id:
             self._forecaster.record_response(quote.caller, response_id, actual)
-
-
-def _backoff_key(limit: str, caller: str, plan: Plan) -> str:
-    """Each caller has its own queue, so that one's backlog cannot delay another."""
-    return f"{limit} {caller} {plan.deployment or plan.model}"
 
 
 def _check_estimate(estimate: object) -> Tokens:

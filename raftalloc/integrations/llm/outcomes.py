@@ -79,12 +79,6 @@ class Feedback(NamedTuple):
     scope: ErrorScope = ErrorScope.LIMIT
     is_permanent: bool = False
 
-    @property
-    def needs_backoff(self) -> bool:
-        """Whether this is a 429 that gives no delay, and for which the cluster lowers no rate."""
-        is_limited = self.outcome is CallOutcome.RATE_LIMITED
-        return is_limited and self.scope is ErrorScope.MODEL and not self.retry_after
-
 
 def classify(
     status: int,

@@ -429,6 +429,7 @@ EVENTS: tuple[Event, ...] = (
         7, 1, False, "a_1", "a", "", "local", 2, DEMAND, (), (), 0, 0, 0, 9, 1_800_000_000_000, needs_fleet=True,
     ),
     events.Promised(7, 1_800_000_000_000, 0, False, 1, (("cpu", 1),), ("n1",), ("n1",), (), reservation_id=9),
+    throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000, "large"),
 )  # fmt: skip
 
 

@@ -191,7 +191,8 @@ def test_arbitrary_commands_fold_and_restore_identically(seed):
         caller(),
         caller("b", priority=HIGH),
         replace(caller("c"), model="large"),
-        *(caller(allocation=n, name="") for n in (1, 3)),
+        caller(allocation=1, name=""),
+        replace(caller(allocation=3, name=""), model="large"),
     ]
     holders = [Holder(harness, who) for who in callers]
     for step in range(300):

@@ -160,7 +160,9 @@ def test_an_ordinary_429_pauses_everyone_although_others_succeed(harness):
         (throttle.STOPS_MODEL, [LARGE]),
     ],
 )
-def test_a_scoped_error_stops_its_scope_and_keeps_the_rate(harness, error, scope, expected):
+def test_a_scoped_error_stops_its_scope_and_keeps_the_providers_rate(
+    harness, error, scope, expected
+):
     call(harness, replace(RISK, model="large"), **error, scope=scope)
     assert stopped(harness, RISK, RISK_2, TRADING, LARGE, SMALL) == expected
     assert harness.free() == [999]

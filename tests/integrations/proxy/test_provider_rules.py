@@ -32,7 +32,9 @@ def test_one_models_429_pauses_only_that_model(team, manager, provider, path, er
     provider.script = lambda: json_reply({})
     assert "raftalloc RATE_LIMITED" in call("busy").text
     assert call("other").status == 200
-    assert manager.get_rate_limit(team.name).rate_percent == 100
+    limit = manager.get_rate_limit(team.name)
+    assert limit.rate_percent == 100
+    assert [stop.rate_percent for stop in limit.stopped] == [50]
 
 
 @pytest.mark.parametrize(

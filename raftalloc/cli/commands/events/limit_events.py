@@ -44,7 +44,7 @@ def describe_event(event_type: str, detail: Detail) -> str:
         return ""
     circuit = (
         Circuit(*(detail.get(key, "") for key in Circuit._fields)).label
-        if "quota" in detail
+        if "quota" in detail or event_type == "RateAdapted"
         else ""
     )
     limit = describe_limit(detail["name"], detail.get("scope", circuit))

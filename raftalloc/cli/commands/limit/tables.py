@@ -88,6 +88,10 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
         callers = ", ".join(f"{label} {value}" for label, value in parts if value)
         for reason in _stop_reasons(stop.status, limit.name):
             output.print_line(f"stopped: {callers}: {reason}")
+        if stop.status.rate_percent < 100:
+            output.print_line(
+                f"slowed: {callers}: at {stop.status.rate_percent}% of the rate after 429s"
+            )
     if omitted := status.stopped_count - len(status.stopped):
         output.print_line(f"stopped: {omitted} more")
 
@@ -118,12 +122,14 @@ def _levels(status: throttle_pb2.RateLimitStatus) -> Iterator[tuple[str, int, in
 
 def _format_state(status: throttle_pb2.RateLimitStatus, available: int) -> str:
     provider = status.provider
+    is_slowed = any(stop.status.rate_percent < 100 for stop in status.stopped)
+    effect = "stopped or slowed" if is_slowed else "stopped"
     states = (
         ("billing error", provider.billing_error),
         (f"breaker {provider.breaker.replace('_', '-')}", provider.breaker != "closed"),
         ("paused", provider.paused_until_ms),
         (f"slowed to {provider.rate_percent}%", provider.rate_percent < 100),
-        (f"{status.stopped_count} stopped", status.stopped_count),
+        (f"{status.stopped_count} {effect}", status.stopped_count),
         ("empty", available <= 0),
     )
     return ", ".join(label for label, applies in states if applies) or "ok"

@@ -2,8 +2,8 @@
 
 A provider has one `Limit` per scope. A holder's tokens stay held until it reports their use.
 
-Besides the limits that operators configure, there are derived ones, for an allocation's rate and
-for the rate that allocations leave over, and copies of an agent's limit, one per tenant.
+Besides the limits that operators configure, there are derived ones: an allocation's rate, the rate
+that allocations leave over, a model's lowered rate, and copies of an agent's limit, one per tenant.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that token request.
@@ -199,7 +199,7 @@ class Health(NamedTuple):
     """The state of one circuit.
 
     Probes go through a billing block, a long pause or a half-open breaker. Only the whole provider
-    adapts its rate, by AIMD.
+    and its models adapt their rates, by AIMD.
 
     Attributes:
         counts: While half-open, `counts.calls` counts successful probes. Without the rule
@@ -233,7 +233,7 @@ class Health(NamedTuple):
 
     @property
     def deadline_ms(self) -> int:
-        """The next timed change, or 0. Only the whole provider has `increase_ms`, and it is never removed."""
+        """The next timed change, or 0. A circuit is not removed while its rate is lowered."""
         return earlier_deadline(self.open_until_ms, self.increase_ms or self.remove_ms)
 
     def is_halted(self, now_ms: int) -> bool:

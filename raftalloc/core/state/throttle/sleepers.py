@@ -1,8 +1,7 @@
 """An index of a provider's sleeping holders, so that no token request has to visit them all.
 
 A throttled holder can sleep until the server wakes it instead of polling. Holders behind it in the
-fair queue must leave its earmark alone. An earmark applies to the holder's first `claim_depth`
-scopes, narrowest first.
+fair queue must leave its earmark alone. `earmarked_scopes` gives the limits to which it applies.
 
 A holder that sleeps through a pause of the provider has no earmark, and appears only in `records`
 and `groups`.
@@ -14,7 +13,7 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from raftalloc.core.model.throttle import DIMENSIONS
+from raftalloc.core.model.throttle import DIMENSIONS, MODEL_PREFIX
 from raftalloc.core.model.throttle_events import RateDrawn
 
 Place = tuple[int, int, str]
@@ -34,6 +33,13 @@ def place_of(record: RateDrawn) -> Place:
 def awaited_scope(record: RateDrawn) -> str:
     """Return the widest limit on which a holder has an earmark or, without one, its paused circuit."""
     return record.scopes[record.claim_depth - 1] if record.claim else record.limiting_scope
+
+
+def earmarked_scopes(record: RateDrawn) -> tuple[str, ...]:
+    """Return the limits that a holder's earmark covers: those up to the one that it waits for."""
+    scopes = record.scopes[: record.claim_depth]
+    # All teams share a model's limit, so one that waits for its own limit must not hold up the others.
+    return scopes[1:] if len(scopes) > 1 and scopes[0].startswith(MODEL_PREFIX) else scopes
 
 
 @dataclass(slots=True)
@@ -76,7 +82,7 @@ class Sleepers:
             return
         insort(self.by_agent.setdefault((record.agent, record.rank), []), place)
         self._count(awaited_scope(record), 1)
-        for scope in record.scopes[: record.claim_depth]:
+        for scope in earmarked_scopes(record):
             if scope not in self._earmarks:
                 self._earmarks[scope] = _Earmarks()
             earmarks = self._earmarks[scope]
@@ -97,7 +103,7 @@ class Sleepers:
             return
         _remove(self.by_agent, (record.agent, record.rank), place)
         self._count(awaited_scope(record), -1)
-        for scope in record.scopes[: record.claim_depth]:
+        for scope in earmarked_scopes(record):
             earmarks = self._earmarks[scope]
             position = bisect_left(earmarks.places, place)
             del earmarks.places[position]
@@ -120,7 +126,7 @@ class Sleepers:
             total = earmarks.totals[dimension] - sum(column[position:])
         # A sleeper that requests tokens again is still indexed, but must not wait for its own earmark.
         own = self.records.get(holder)
-        if own and place_of(own) < place and scope in own.scopes[: own.claim_depth]:
+        if own and place_of(own) < place and scope in earmarked_scopes(own):
             total -= dict(own.claim).get(dimension, 0)
         return total
 

@@ -52,23 +52,24 @@ export function waiterNotices(limits) {
   return [...Map.groupBy(limits, ({ limit }) => limit.name)].map(notice);
 }
 
+function restrictions(status) {
+  const slowdown = status.rate_percent < 100 ? [`The rate is lowered to ${status.rate_percent}% after 429 responses.`] : [];
+  return [...stopReasons(status), ...slowdown];
+}
+
 function stoppedCallers(limits) {
   const label = ({ quota, agent_id, model }) =>
     [quota && `quota ${quota}`, agent_id && `agent ${agent_id}`, model && `model ${model}`].filter(Boolean).join(", ");
   const stops = new Map(limits.flatMap(({ stopped }) => stopped.map((stop) => [label(stop), stop.status])));
-  const lines = [...stops].flatMap(([callers, status]) => stopReasons(status).map((reason) => ["For ", h("bdi", callers), ": ", reason]));
+  const lines = [...stops].flatMap(([callers, status]) => restrictions(status).map((reason) => ["For ", h("bdi", callers), ": ", reason]));
   return [...lines, limits.some(({ stopped, stopped_count }) => stopped_count > stopped.length) && "More callers are stopped."];
 }
 
 function providerPanel([name, limits], use) {
-  const { breaker, rate_percent, paused_until_ms, billing_error } = limits[0].provider;
+  const { breaker, paused_until_ms, billing_error } = limits[0].provider;
   const isPaused = paused_until_ms > now();
   const failed = use?.groups?.find((row) => row.name === name)?.failed;
-  const problems = [
-    ...stopReasons(limits[0].provider),
-    ...stoppedCallers(limits),
-    rate_percent < 100 && `The rate is lowered to ${rate_percent}% after 429 responses.`,
-  ].filter(Boolean);
+  const problems = [...restrictions(limits[0].provider), ...stoppedCallers(limits)].filter(Boolean);
   const title = [
     h("bdi", name),
     badge(`breaker ${breaker}`, { closed: "good", open: "bad" }[breaker] ?? "warn"),

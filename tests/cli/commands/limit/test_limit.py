@@ -84,6 +84,16 @@ def test_list_and_show_report_the_state(fake_cluster, raftalloc, state, listed, 
     assert shown in raftalloc("limit", "show", "openai").stdout
 
 
+def test_list_and_show_report_a_slowed_model(fake_cluster, raftalloc):
+    shown = status()
+    shown.stopped.add(model="large", status={"breaker": "closed", "rate_percent": 50})
+    shown.stopped_count = 1
+    fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[shown]))
+    fake_cluster.respond("GetLimit", pb.GetLimitResponse(status=shown))
+    assert "1 stopped or slowed" in raftalloc("limit", "list").stdout
+    assert "slowed: model large: at 50%" in raftalloc("limit", "show", "openai").stdout
+
+
 def test_explain_reports_the_reason_and_delay(fake_cluster, raftalloc):
     throttled = pb.Throttled(message="too few tokens", retry_after_ms=2500)
     fake_cluster.respond("ExplainThrottle", pb.ExplainThrottleResponse(throttled=throttled))
