@@ -8,7 +8,7 @@ of the nodes and agents, which saturates nothing, so it omits the release and th
     deep            they compete for 120 nodes of a full fleet, and the queue stays deep
     budgets         like `free`, and every tenant has a cost budget
     paced           like `free`, but they offer only the release's peak rate
-    overload        like `free`, and then with three times the agents
+    overload        like `free`, and then with three times the agents: at once, and a minute later
     replicated      like `free`, on three replicas
     callers         one caller's latency, and the rate of columnar batches
     holders         the CPU time for 1,000 idle holders
@@ -45,6 +45,7 @@ SECONDS_PER_DEPTH: Final = 20
 """CPU time after which a slow run stops early."""
 AGENTS: Final = 2_000
 LOAD_SECONDS: Final = 15
+CALLER_ROUNDS: Final = 6
 QUICK_RATE: Final = 17
 """The tasks per second of `paced` when there is no baseline."""
 FREE: Final = Load(workload.NODES, workload.NODES, (AGENTS,))
@@ -53,7 +54,7 @@ LOADS: Final = {
     "deep": replace(FREE, open_nodes=120),  # Enough for about 800 tasks.
     "budgets": replace(FREE, budgeted_tenants=workload.TENANTS),
     "paced": FREE,
-    "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS)),
+    "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS), settle_seconds=60),
     "replicated": replace(FREE, replicas=3),
 }
 CASES: Final = (*LOADS, "callers", "holders", "state_machine")
@@ -71,6 +72,9 @@ def measure(context: Context) -> None:
     try:
         for run in range(context.runs):
             for case in cases:
+                if case == "callers":
+                    _measure_callers(context, baseline, run)
+                    continue
                 if baseline and case == "paced" and "free" not in cases:
                     _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
                 if baseline and case not in _WITHOUT_BASELINE:
@@ -79,6 +83,19 @@ def measure(context: Context) -> None:
     finally:
         if not context.quick:
             _compare_with_targets(context.figures)
+
+
+def _measure_callers(context: Context, baseline: Path | None, run: int) -> None:
+    context.log("callers")
+    by_prefix = {"": ROOT} | ({_BASELINE_PREFIX: baseline} if baseline else {})
+    directory = context.directory / f"{NAME}-callers-{run}"
+    rounds = 1 if context.quick else CALLER_ROUNDS
+    measured = asyncio.run(
+        side_effects.measure_callers(directory, by_prefix, rounds, context.seconds)
+    )
+    for prefix, results in measured:
+        for name, (value, unit) in results.items():
+            context.figures.add(NAME, f"{prefix}callers_{name}", value, unit)
 
 
 def _measure_baseline(context: Context, tree: Path, case: str, run: int) -> None:
@@ -95,8 +112,6 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
     if case == "state_machine":
         stages = _measure_state_machine(context, tree)
-    elif case == "callers":
-        stages = {case: asyncio.run(side_effects.measure_callers(directory, tree, context.seconds))}
     elif case == "holders":
         holders = side_effects.HOLDERS // (10 if context.quick else 1)
         seconds = agents.QUICK_SECONDS if context.quick else agents.SECONDS
@@ -147,7 +162,8 @@ def _measure_replica(
         load = replace(load, rate=peak or QUICK_RATE)
     seconds = LOAD_SECONDS / (5 if context.quick else 1)
     measured = asyncio.run(replica.measure(directory, tree, load, seconds))
-    return dict(zip(("peak", case) if case == "overload" else (case,), measured, strict=True))
+    stages = ("peak", "surge", case) if case == "overload" else (case,)
+    return dict(zip(stages, measured, strict=True))
 
 
 def _compare_with_targets(figures: Figures) -> None:
@@ -168,6 +184,7 @@ def _compare_with_targets(figures: Figures) -> None:
     for label, over, under in (
         (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
         ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
+        ("the same, just after they arrive", "surge_grants", "peak_grants"),
         ("peak / rate of rollups on a core, free (target: under 1)", "free_grants", "free_rollup_rate"),
         ("peak / rate of rollups on a core, deep (target: under 1)", "deep_grants", "deep_rollup_rate"),
         ("CPU per grant, 1,000 waiting / none (target: at most 4)", "waiting_0_grants", "waiting_1000_grants"),

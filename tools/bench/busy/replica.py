@@ -44,6 +44,7 @@ class Load:
 
     Long tasks fill all but `open_nodes` of the nodes, and the agents compete for those. They start
     `rate` tasks a second in all, or at 0, each starts a task as soon as its last one has ended.
+    With `settle_seconds`, the last number of agents is measured again after that much longer.
     """
 
     nodes: int
@@ -52,18 +53,20 @@ class Load:
     budgeted_tenants: int = 1
     replicas: int = 1
     rate: float = 0
+    settle_seconds: int = 0
 
     @property
     def mode(self) -> str:
         return "queued" if self.open_nodes < self.nodes else "busy"
 
     def divided_by(self, divisor: int) -> Load:
-        """Return the load with fewer nodes and agents."""
+        """Return the load with fewer nodes and agents, and less time to settle."""
         return replace(
             self,
             nodes=self.nodes // divisor,
             open_nodes=self.open_nodes // divisor,
             agents=[agents // divisor for agents in self.agents],
+            settle_seconds=self.settle_seconds // divisor,
         )
 
 
@@ -89,6 +92,9 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
                     await child.call("begin", period=agents / load.rate if load.rate else 0)
                     # Paced agents start in turn, and the replica's heap grows until all of them have.
                     await _warm_up(generators, agents if load.rate else agents // 2)
+                    results.append(await _observe(running, manager, generators, seconds))
+                if load.settle_seconds:
+                    await asyncio.sleep(load.settle_seconds)
                     results.append(await _observe(running, manager, generators, seconds))
             rollup_seconds = await _catch_up_rollups(running, client) - rollups_before
     tasks = generators.calls - calls_before
