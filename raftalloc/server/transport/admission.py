@@ -11,6 +11,7 @@ admits a further call whenever it fires on time, which shows that the loop had l
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -42,11 +43,13 @@ IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
 """The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
 RETRY_AFTER_SECONDS: Final = 1.0
-RETRY_AFTER_SECONDS_MAX: Final = 10.0
-RETRY_AFTER_SHARE: Final = 1 / 3
-"""The retry delay as a part of the time for which calls have had to wait. Shedding a call costs nearly as
-much as serving it, so a lasting overload must slow its retries. A short one must not leave the leader idle.
+RETRY_AFTER_SECONDS_MAX: Final = 30.0
+RETRY_AFTER_DOUBLING_SECONDS: Final = 4.0
+"""The retry delay doubles this often while calls are shed. Shedding a call costs nearly as much as serving it,
+so a lasting overload must slow its retries. A short one must not leave the leader idle.
 """
+RECOVERY_SECONDS: Final = 10.0
+"""An overload ends when no call has been shed for this long. Empty lanes do not show that: retries come in waves."""
 
 
 class Admission:
@@ -65,15 +68,14 @@ class Admission:
         }
         """The waiting calls, and whether each has a task."""
         self._has_timer = False
-        self._saturated_since = 0.0
+        self._last_shed_at = -math.inf
+        self._retry_after = RETRY_AFTER_SECONDS
 
     def enter(self, waker: Waker, rank: int, *, has_task: bool = False) -> bool:
         """Admit a call, or return False and resume it in its turn. Always call `leave`."""
-        if not any(self._lanes.values()):
-            if self._load < BURST_WINDOWS * self._window():
-                self._activate(waker, has_task)
-                return True
-            self._saturated_since = self._clock.monotonic()
+        if not any(self._lanes.values()) and self._load < BURST_WINDOWS * self._window():
+            self._activate(waker, has_task)
+            return True
         self._lanes[rank][waker] = has_task
         if not self._has_timer:
             self._start_timer()
@@ -113,13 +115,23 @@ class Admission:
     def shed(self, rank: int, seconds: float) -> Overloaded:
         """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
-        delay = (self._clock.monotonic() - self._saturated_since) * RETRY_AFTER_SHARE
-        delay = min(max(delay, RETRY_AFTER_SECONDS), RETRY_AFTER_SECONDS_MAX)
+        delay = self._update_retry_after()
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
             f"{seconds:.2g} s; try again in {delay:.0f} s",
             retry_after=delay,
         )
+
+    def _update_retry_after(self) -> float:
+        now = self._clock.monotonic()
+        elapsed = now - self._last_shed_at
+        self._last_shed_at = now
+        if elapsed >= RECOVERY_SECONDS:
+            self._retry_after = RETRY_AFTER_SECONDS
+        else:
+            growth = math.exp2(elapsed / RETRY_AFTER_DOUBLING_SECONDS)
+            self._retry_after = min(self._retry_after * growth, RETRY_AFTER_SECONDS_MAX)
+        return self._retry_after
 
     def _window(self) -> float:
         window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)

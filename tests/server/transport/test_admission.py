@@ -208,22 +208,25 @@ def test_only_an_idle_leader_admits_more_than_the_window(run):
     run(scenario())
 
 
-@pytest.mark.usefixtures("_no_burst")
-def test_retry_delay_grows_while_calls_keep_waiting(run):
-    async def scenario():
-        clock = SteppedClock()
-        async with Calls(clock) as calls:
-            await calls.fill()
-            delays, waiter = [], asyncio.Future()
-            calls.admission.enter(waiter, LOW)
-            for clock.now in (0, 15, 600):
-                delays.append(calls.admission.shed(LOW, 1).retry_after)
-            calls.admission.leave(waiter, LOW)
-            calls.admission.enter(waiter, LOW)
-            delays.append(calls.admission.shed(LOW, 1).retry_after)
-            assert delays == [1, 5, 10, 1]
+def retry_delays(*shed_times):
+    clock = SteppedClock()
+    limit = Admission(clock, CommandCost(), on_shed=lambda _: None)
+    delays = []
+    for clock.now in shed_times:
+        delays.append(limit.shed(LOW, 1).retry_after)
+    return delays
 
-    run(scenario())
+
+def test_retry_delay_doubles_while_calls_are_shed():
+    assert retry_delays(*range(0, 28, 4)) == [1, 2, 4, 8, 16, 30, 30]
+
+
+def test_a_burst_gets_the_shortest_retry_delay():
+    assert set(retry_delays(*[100] * 1_000)) == {1}
+
+
+def test_retry_delay_starts_again_after_an_overload_has_ended():
+    assert retry_delays(0, 8, 18) == [1, 4, 1]
 
 
 @pytest.mark.usefixtures("_no_extra_calls")

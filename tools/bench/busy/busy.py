@@ -8,7 +8,7 @@ of the nodes and agents, which saturates nothing, so it omits the release and th
     deep            they compete for 120 nodes of a full fleet, and the queue stays deep
     budgets         like `free`, and every tenant has a cost budget
     paced           like `free`, but they offer only the release's peak rate
-    overload        like `free`, and then with three times the agents: at once, and a minute later
+    overload        like `free`, and then with three times the agents: at once, and 30 seconds later
     replicated      like `free`, on three replicas
     callers         one caller's latency, and the rate of columnar batches
     holders         the CPU time for 1,000 idle holders
@@ -54,7 +54,7 @@ LOADS: Final = {
     "deep": replace(FREE, open_nodes=120),  # Enough for about 800 tasks.
     "budgets": replace(FREE, budgeted_tenants=workload.TENANTS),
     "paced": FREE,
-    "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS), settle_seconds=60),
+    "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS), settle_seconds=30),
     "replicated": replace(FREE, replicas=3),
 }
 CASES: Final = (*LOADS, "callers", "holders", "state_machine")

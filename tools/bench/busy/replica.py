@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+import urllib.request
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -35,6 +36,7 @@ SHORT_LEASE_SECONDS: Final = 5
 PROBE_INTERVAL_SECONDS: Final = 0.1
 _PRIORITIES: Final = ("critical", "high", "medium", "low")
 _BATCH: Final = 200
+_SHED_CALLS: Final = "raftalloc_calls_shed_total"
 _ROLLUP_WORKER: Final = "raftalloc.server.worker.rollups"
 
 
@@ -190,11 +192,13 @@ async def _observe(
     async with manager.acquire(
         memory="1MiB", agent_id="t1_lease", priority="CRITICAL", lease_ttl=SHORT_LEASE_SECONDS
     ) as short_lease:
+        shed_before = await asyncio.to_thread(_count_shed_calls, running)
         before = await read_counters()
         await generators.collect()
         critical_seconds = await _probe(manager, seconds)
         spent = {name: value - before[name] for name, value in (await read_counters()).items()}
         tally = await generators.collect()
+        shed = await asyncio.to_thread(_count_shed_calls, running) - shed_before
         lost_leases = tally.lost_tasks + (short_lease.lost is not None)
 
     grants, elapsed = tally.calls, spent["elapsed"]
@@ -205,12 +209,20 @@ async def _observe(
         "cpu": (100 * spent["leader"] / elapsed, "% of a core"),
         "generator_cpu": (100 * spent["generators"] / elapsed, "% of a core"),
         "grants_per_entry": (grants / spent["entries"], "grants"),
+        "shed": (shed / grants, "calls a grant"),
         "from_queue": (100 * tally.queued_grants / grants, "%"),
         "lost_leases": (lost_leases, "leases"),
     }
     if followers:
         results["follower_cpu"] = (1000 * spent["followers"] / len(followers) / grants, "ms a task")
     return results | _summarize_latencies({**tally.call_seconds, "critical": critical_seconds})
+
+
+def _count_shed_calls(running: BenchCluster) -> float:
+    url = f"http://{running.replicas.config.replica(running.leader).http}/metrics"
+    with urllib.request.urlopen(url, timeout=60) as response:
+        lines = response.read().decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(_SHED_CALLS))
 
 
 def _summarize_latencies(by_priority: dict[str, list[float]]) -> Results:
