@@ -90,16 +90,14 @@ def drop_tracebacks(error: Error) -> Error:
     return error
 
 
-def pace_garbage_collection(*, is_polled: bool = False) -> Callable[[], bool]:
-    """Allow a full collection only when the heap has doubled since the previous one.
+def pace_garbage_collection(growth_max: int = 2) -> Callable[[], float]:
+    """Allow a full collection only when the heap is `growth_max` times its size after the previous one.
 
     Python schedules one by the number of objects that grew old, even if they have since been freed.
     Every idle connection creates such objects, so a thousand agents would cause a pause every few seconds.
 
-    Returns a function that says whether one is due. With `is_polled`, the caller chooses the moment for
-    it, and Python collects only a heap that has tripled.
+    Returns a function that gives the heap's growth so far, for a caller that wants to collect sooner.
     """
-    growth_max = 3 if is_polled else 2
     blocks = surviving_blocks = sys.getallocatedblocks()
 
     def on_collection(phase: str, info: dict[str, int]) -> None:
@@ -113,7 +111,7 @@ def pace_garbage_collection(*, is_polled: bool = False) -> Callable[[], bool]:
 
     gc.set_threshold(*_YOUNG_THRESHOLDS, _NEVER)
     gc.callbacks.append(on_collection)
-    return lambda: blocks >= 2 * surviving_blocks
+    return lambda: blocks / max(surviving_blocks, 1)
 
 
 @contextmanager

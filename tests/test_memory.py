@@ -72,7 +72,7 @@ import gc, sys
 from collections import deque
 from raftalloc.memory import pace_garbage_collection
 
-is_due = pace_garbage_collection(is_polled="polled" in sys.argv)
+heap_growth = pace_garbage_collection(int(sys.argv[1]))
 recent, peak = deque(maxlen=50_000), 0
 for _ in range(100):
     for _ in range(10_000):
@@ -80,7 +80,7 @@ for _ in range(100):
         cycle.append(cycle)
         recent.append(cycle)
     peak = max(peak, sys.getallocatedblocks())
-    if "collects" in sys.argv and is_due():
+    if "collects" in sys.argv and heap_growth() >= 2:
         gc.collect()
 gc.collect()
 print(peak / sys.getallocatedblocks())
@@ -88,7 +88,7 @@ print(peak / sys.getallocatedblocks())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mode", "bound"), [("", 4), ("polled collects", 4), ("polled", 5)])
+@pytest.mark.parametrize(("mode", "bound"), [("2", 4), ("3 collects", 4), ("3", 5)])
 def test_paced_collection_bounds_old_cyclic_garbage(mode, bound):
     command = [sys.executable, "-c", PACED_PROGRAM, *mode.split()]
     peak_to_live = float(subprocess.check_output(command))

@@ -60,6 +60,9 @@ _SERVING_POLL_SECONDS: Final = 0.5
 """Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
 _TRANSFER_TIMEOUT_SECONDS: Final = 1.5
 _TRIM_POLL_SECONDS: Final = 0.5
+_HEAP_GROWTH_TO_COLLECT: Final = 2
+_HEAP_GROWTH_MAX: Final = 3
+"""Python collects by itself only at this growth, because it cannot warn the followers first."""
 _DNS_RETRY_SECONDS: Final = 2.0
 _EPILOG: Final = f"""\
 exit codes:
@@ -126,7 +129,7 @@ async def serve(
     signals.install(partial(loop.call_soon_threadsafe, stop.set))
     if not await _wait_for_dns(config, replica, stop):
         return
-    is_collection_due = pace_garbage_collection(is_polled=True)
+    heap_growth = pace_garbage_collection(_HEAP_GROWTH_MAX)
     connections_max = raise_descriptor_limit()
     KERNEL_LOADER.start()  # Overlaps with event store startup.
     running = await open_replica(
@@ -153,7 +156,7 @@ async def serve(
         asyncio.create_task(watch_credentials(running.credentials, ports.clock)),
         asyncio.create_task(running.leader_probe.run(ports.clock)),
         asyncio.create_task(watch_connections(connections_max, ports.clock)),
-        asyncio.create_task(_free_memory(running, is_collection_due, ports.clock)),
+        asyncio.create_task(_free_memory(running, heap_growth, ports.clock)),
     ]
     try:
         await _listen(config, replica, grpc_server, http_server)
@@ -170,12 +173,12 @@ async def serve(
 
 
 async def _free_memory(
-    running: RunningReplica, is_collection_due: Callable[[], bool], clock: Clock
+    running: RunningReplica, heap_growth: Callable[[], float], clock: Clock
 ) -> None:
     trimmer = HeapTrimmer()
     while True:
         await clock.sleep(_TRIM_POLL_SECONDS)
-        if is_collection_due():
+        if heap_growth() >= _HEAP_GROWTH_TO_COLLECT:
             # With thousands of connections, this can outlast an election timeout.
             await running.run_blocking(gc.collect)
         trimmer.poll(_TRIM_POLL_SECONDS)
