@@ -340,7 +340,7 @@ _EVENT_COUNTERS: Final = (
     ),
     (
         "raftalloc_rate_adaptations",
-        "Changes to a provider's rate, by cause: RATE_LIMITED, RECOVERY or OPERATOR.",
+        "Changes to a provider's or a model's rate, by cause: RATE_LIMITED, RECOVERY or OPERATOR.",
         RateAdapted,
         "cause",
     ),
@@ -764,7 +764,7 @@ class _Gauges(Collector):
             yield family
         adaptive = GaugeMetricFamily(
             "raftalloc_rate_limit_ratio",
-            "Fraction of a provider's configured rate in effect, from 0 to 1. Below 1 after a 429.",
+            "Fraction of a provider's configured rate in effect, from 0 to 1. Below 1 after a provider-wide 429.",
             labels=["provider"],
         )
         for provider in sample.rate_limits:

@@ -590,8 +590,8 @@ class Throttled(_message.Message):
     message: _builtins.str
     """A one-sentence explanation."""
     scope: _builtins.str
-    """The limiting scope: empty for the provider, `unreserved`, `quota:NAME`, `agent:ID` or
-    `allocation:ID`. A stop of some calls lists their quota, agent and model, as in
+    """The limiting scope: empty for the provider, `unreserved`, `quota:NAME`, `agent:ID`,
+    `allocation:ID` or `model:NAME`. A stop of some calls lists their quota, agent and model, as in
     `quota:NAME, model:NAME`.
     """
     dimension: _builtins.str

@@ -21,7 +21,13 @@ from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
 from raftalloc.core.throttle import fallback
-from raftalloc.core.throttle.buckets import current_limit, lower_levels, reconfigure, settle_hold
+from raftalloc.core.throttle.buckets import (
+    current_limit,
+    lower_levels,
+    reconfigure,
+    renew_hold,
+    settle_hold,
+)
 from raftalloc.core.throttle.callers import ALLOCATION_RANK
 from raftalloc.core.throttle.grants import MINUTE_MS
 from raftalloc.core.throttle.timers import SWEEP_MS
@@ -88,10 +94,9 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
         # Split the burst first, or the allocation's use would count against the other callers.
         _store(state, provider, _load(state, provider, UNRESERVED_SCOPE))
     previous = provider.holders.get(event.holder)
-    released = dict.fromkeys(previous.scopes, previous) if previous else {}
+    released = [scope for scope in previous.scopes if scope not in event.scopes] if previous else []
     for scope in event.scopes:
-        limit = _load(state, provider, scope)
-        limit = settle_hold(limit, released.pop(scope, None), event, event.charged)
+        limit = renew_hold(_load(state, provider, scope), previous, event)
         _store(state, provider, _update_lease(limit, event))
     for scope in released:
         # This limit no longer applies and will see no settlement, so it charges the kept part too.

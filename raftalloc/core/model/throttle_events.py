@@ -71,7 +71,7 @@ class RateDrawn:
         tag: Virtual time that orders holders of equal rank.
         clock: The provider's virtual time after a grant, otherwise 0.
         claim: Tokens that callers behind this one must leave.
-        claim_depth: Number of leading `scopes` that the claim applies to.
+        claim_depth: Number of leading `scopes` that the claim applies to. It covers a model's scope only if this is 1.
         claim_until_ms: Time when the claim lapses.
         reason: The reason that nothing was granted, if any.
         retry_after_ms: Estimated wait.

@@ -188,6 +188,19 @@ def settle_hold(
     return limit._replace(held=held, buckets=buckets, prepaid=prepaid)
 
 
+def renew_hold(limit: Limit, previous: RateDrawn | None, record: RateDrawn) -> Limit:
+    """Replace a holder's previous record with its next one, on a limit that applies to the next."""
+    if previous and limit.scope in previous.scopes:
+        return settle_hold(limit, previous, record, record.charged)
+    is_limiter = record.sequence != 0
+    if previous and is_limiter and limit.scope.startswith(MODEL_PREFIX):
+        # Its earlier grant predates the cut, so neither the used nor the kept part counts against it.
+        kept = dict(subtract_costs(record.held, record.granted))
+        buckets = tuple(bucket.charge(-kept.get(bucket.dimension, 0)) for bucket in limit.buckets)
+        return settle_hold(limit._replace(buckets=buckets), None, record, ())
+    return settle_hold(limit, None, record, record.charged)
+
+
 def lower_levels(limit: Limit, remaining: Vector, age_ms: int) -> Limit:
     """Cap what is available at what the provider had left `age_ms` ago, plus the refill since."""
     left = dict(remaining)

@@ -19,6 +19,10 @@ its 8.
 A caller's limits are listed narrowest first, and an earmark's depth is the number of them that it
 covers: those up to the first one that is short. A caller that waits for its own limit therefore
 holds up no one outside that limit.
+
+A model's lowered rate cuts across the other limits, so no earmark covers both. A caller waits for the
+model first. If it must then wait for another limit, it has had its turn at the model: it goes when that
+limit allows, and later calls to the model make up for it. Otherwise it could lose each place to the other.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ _TAG_MAX: Final = 1 << 62
 
 
 class Earmark(NamedTuple):
-    """Tokens to leave on the first `depth` of a holder's limits."""
+    """Tokens to leave on a holder's limits up to `depth`; see `earmarked_scopes`."""
 
     cost: Vector = ()
     depth: int = 0
@@ -137,6 +141,7 @@ class FairQueue:
         # Holders with an earmark break ties by their IDs. One without an earmark loses all ties.
         tie_breaker = holder if previous and previous.claim else None
         self._supplies = self._find_supplies(tie_breaker)
+        self._has_passed_model = previous is not None and _has_passed_model(previous, route)
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
         """Grant between `need` and `want`, or explain why not and, with `wait`, leave an earmark."""
@@ -145,6 +150,8 @@ class FairQueue:
         amounts = dict(least)
         shortages: list[tuple[_Supply, int]] = []
         for supply in self._supplies:
+            if self._has_passed_model and supply.depth == 1:
+                continue
             amount = amounts.get(supply.dimension, 0)
             # A bucket in debt does not stop a call that needs nothing from it.
             if amount > max(0, supply.available):
@@ -294,6 +301,13 @@ class FairQueue:
             reason = throttle.RATE
         wait_ms = min(bucket.wait_ms(supply.taken + amount), DURATION_MS_MAX)
         return Throttled(reason, wait_ms, scope, bucket.dimension)
+
+
+def _has_passed_model(record: RateDrawn, route: Route) -> bool:
+    """Return whether a holder's model could admit its call, which now waits for another limit."""
+    waits_for_another = bool(record.reason) and record.claim_depth > 1
+    is_same_route = record.scopes == route.scopes
+    return waits_for_another and is_same_route and route.scopes[0].startswith(throttle.MODEL_PREFIX)
 
 
 def refund_tag(limits: Sequence[Limit], previous: RateDrawn, renewed: RateDrawn) -> int:

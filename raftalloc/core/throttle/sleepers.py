@@ -5,8 +5,8 @@ leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` 
 request would change anything: a grant, a rejection, a different earmark or a timeout. Waking a
 holder too early costs only a token request.
 
-A sleeper's `record` is its latest token request. Its earmark applies to its first `claim_depth`
-limits. A holder that went to sleep during a pause has no earmark.
+A sleeper's `record` is its latest token request. Its earmark applies to its `earmarked_scopes`.
+A holder that went to sleep during a pause has no earmark.
 """
 
 from __future__ import annotations

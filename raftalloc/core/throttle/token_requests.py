@@ -48,7 +48,7 @@ from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider
 from raftalloc.core.throttle import billing, fallback, health, reports
-from raftalloc.core.throttle.buckets import earliest_ms, settle_hold
+from raftalloc.core.throttle.buckets import earliest_ms, renew_hold
 from raftalloc.core.throttle.callers import (
     Route,
     check_cost,
@@ -89,7 +89,7 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
     if command.running and provider.counts_running(route.scopes):
         renewed = replace(renewed, running=command.running)
     # `renewed` is not applied yet, so work out what its settlement leaves of each limit.
-    limits = [_after_renewal(limit, previous, renewed) for limit in route.limits(state, now_ms)]
+    limits = [renew_hold(limit, previous, renewed) for limit in route.limits(state, now_ms)]
     funded = billing.FundedCalls(state, route, command, principal)
     if rejection := check_cost(name, limits, command.need) or funded.rejection:
         yield renewed
@@ -384,12 +384,6 @@ def _renew(
         prepaid=min_costs(_without_requests(command.prepaid), held),
         running=min(previous.running, command.running) if previous else 0,
     )
-
-
-def _after_renewal(limit: Limit, previous: RateDrawn | None, record: RateDrawn) -> Limit:
-    """Return a limit as it will be once `record` has replaced `previous`."""
-    old = previous if previous and limit.scope in previous.scopes else None
-    return settle_hold(limit, old, record, record.charged)
 
 
 def _extend(

@@ -49,7 +49,9 @@ RETRY_AFTER_DOUBLING_SECONDS: Final = 4.0
 so a lasting overload must slow its retries. A short one must not leave the leader idle.
 """
 RECOVERY_SECONDS: Final = 10.0
-"""An overload ends when no call has been shed for this long. Empty lanes do not show that: retries come in waves."""
+"""An overload ends when no call has been shed for this long beyond the retry delay. Retries come in waves."""
+SHED_GAP_SECONDS_MAX: Final = 1.0
+"""The part of the time between two shed calls that lengthens the delay, so that isolated ones add little."""
 
 
 class Admission:
@@ -126,10 +128,10 @@ class Admission:
         now = self._clock.monotonic()
         elapsed = now - self._last_shed_at
         self._last_shed_at = now
-        if elapsed >= RECOVERY_SECONDS:
+        if elapsed >= self._retry_after + RECOVERY_SECONDS:
             self._retry_after = RETRY_AFTER_SECONDS
         else:
-            growth = math.exp2(elapsed / RETRY_AFTER_DOUBLING_SECONDS)
+            growth = math.exp2(min(elapsed, SHED_GAP_SECONDS_MAX) / RETRY_AFTER_DOUBLING_SECONDS)
             self._retry_after = min(self._retry_after * growth, RETRY_AFTER_SECONDS_MAX)
         return self._retry_after
 

@@ -111,6 +111,32 @@ def test_a_team_that_waits_for_its_own_limit_does_not_delay_the_model(harness, s
     assert harness.exhaust(to_model("busy", "t1", "trading")) == 5
 
 
+def test_a_large_call_does_not_starve_between_the_model_and_its_teams_limit(harness):
+    harness.set(rate(5, burst=20), scope="quota:risk")
+    harness.exhaust(to_model("other", "r2", "risk"))
+    refuse(harness)
+    waiter = Holder(harness, to_model("busy", "r1", "risk", HIGH))
+    for _ in range(12):
+        record = waiter.request_tokens(need=cost(20), want=cost(20), wait=True, sleep=True)
+        if record.granted:
+            break
+        harness.exhaust(to_model("busy", "t1", "trading", LOW))
+        harness.exhaust(to_model("other", "r2", "risk", LOW))
+        harness.advance(SECOND)
+    assert record.granted == cost(20)
+
+
+def test_grants_from_before_the_cut_do_not_count_against_the_model(harness):
+    holders = [Holder(harness, to_model("busy", f"a{number}")) for number in range(10)]
+    for holder in holders:
+        holder.request_tokens(need=cost(30), want=cost(30))
+    refuse(harness)
+    for holder in holders:
+        holder.request_tokens(used=cost(20), keep=cost(10))
+        holder.request_tokens(used=cost(10))
+    assert harness.exhaust(BUSY) == 5
+
+
 def test_an_allocations_calls_are_slowed_down_too(harness):
     harness.submit(provider("gateway", api_quota__llm=600_000))
     granted = harness.submit(allocate(api_quota__llm=500_000))

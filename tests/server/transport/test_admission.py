@@ -218,15 +218,20 @@ def retry_delays(*shed_times):
 
 
 def test_retry_delay_doubles_while_calls_are_shed():
-    assert retry_delays(*range(0, 28, 4)) == [1, 2, 4, 8, 16, 30, 30]
+    assert retry_delays(*range(25))[::4] == pytest.approx([1, 2, 4, 8, 16, 30, 30])
 
 
 def test_a_burst_gets_the_shortest_retry_delay():
     assert set(retry_delays(*[100] * 1_000)) == {1}
 
 
-def test_retry_delay_starts_again_after_an_overload_has_ended():
-    assert retry_delays(0, 8, 18) == [1, 4, 1]
+def test_isolated_shed_calls_keep_a_short_retry_delay():
+    assert max(retry_delays(0, 9, 18, 27)) < 2
+
+
+@pytest.mark.parametrize(("quiet_seconds", "delay"), [(35, 30), (40, 1)])
+def test_an_overload_ends_only_once_its_retries_are_overdue(quiet_seconds, delay):
+    assert retry_delays(*range(25), 24 + quiet_seconds)[-1] == delay
 
 
 @pytest.mark.usefixtures("_no_extra_calls")
