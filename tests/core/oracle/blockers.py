@@ -41,6 +41,7 @@ class World:
 
     def __init__(self, state: State, request: Allocate, move: Move | None = None) -> None:
         self.request, self.move = request, move
+        self.has_provider_choice = state.rules.provider_choice
         self.rows = [_row(node) for node in views.nodes(state, limit=1 << 20)]
         members = request.count if request.gang else 1
         self.rules = list(Tree(state, request).rules(members))
@@ -58,11 +59,14 @@ class World:
 
     def failing_providers(self) -> list[tuple[str, int, int]]:
         """Return (kind, requested, most free) for each kind that no provider can supply."""
+        providers = [row for row in self.rows if row.node.provider and row.is_ready]
+        needs_node = any(kind_scope(kind) == NODE for kind, _ in self.request.demand)
+        if self.has_provider_choice and not needs_node:  # Its constraints select providers.
+            providers = list(filter(self.matches, providers))
         found = []
         for kind, amount in self.request.demand:
             if kind_scope(kind) == NODE:
                 continue
-            providers = [row for row in self.rows if row.node.provider and row.is_ready]
             most = max((row.free.get(kind, 0) for row in providers), default=0)
             if most < amount:
                 found.append((kind, amount, max(0, most)))
@@ -76,6 +80,11 @@ class World:
     def nodes(self) -> list[Row]:
         return [row for row in self.rows if not row.node.provider]
 
+    def matches(self, row: Row) -> bool:
+        attributes = dict(row.node.attributes)
+        is_added = row.node.node_id == "added"  # An added row is assumed to match.
+        return is_added or all(holds(attributes.get(c.key), c) for c in self.request.constraints)
+
     def blockers_of(self, row: Row) -> set[tuple[str, str]]:
         """Return the (code, kind) of each blocker that excludes a node."""
         found = set()
@@ -83,11 +92,7 @@ class World:
             found.add(("ELSEWHERE", ""))
         if not row.is_ready:
             found.add(("NODE_STATE", ""))
-        attributes = dict(row.node.attributes)
-        is_added = row.node.node_id == "added"  # An added node is assumed to match.
-        if not is_added and not all(
-            holds(attributes.get(c.key), c) for c in self.request.constraints
-        ):
+        if not self.matches(row):
             found.add(("CONSTRAINTS", ""))
         for kind, amount in self.request.demand:
             if kind_scope(kind) == NODE and row.free.get(kind, 0) < amount:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.codec.entries import decode_entry
@@ -272,6 +272,9 @@ def random_log(seed: int) -> Sequence[bytes]:
     agent=st.sampled_from(("a_0", "a_1", "new")),
     agent_type=st.sampled_from(("t0", "t1", "t2", "nobody")),
     constraints=st.sampled_from(((), EAST, (Constraint("generation", commands.GT, ("2",)),))),
+)
+@example(
+    seed=1, share=4, cpu=0, memory=0, calls=100, agent="a_0", agent_type="t0", constraints=EAST
 )
 @pytest.mark.slow
 def test_verifier_accepts_every_analysis(
