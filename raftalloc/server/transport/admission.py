@@ -51,7 +51,7 @@ so a lasting overload must slow its retries. A short one must not leave the lead
 RECOVERY_SECONDS: Final = 10.0
 """An overload ends when no call has been shed for this long beyond the retry delay. Retries come in waves."""
 SHED_GAP_SECONDS_MAX: Final = 1.0
-"""The part of the time between two shed calls that lengthens the delay, so that isolated ones add little."""
+"""A longer gap between two shed calls counts as this much, so that isolated ones barely raise the delay."""
 
 
 class Admission:
