@@ -16,7 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
-from raftalloc.memory import gc_paused
+from raftalloc.runtime.memory import gc_paused
 from tests.marks import ALL_VARIABLE, LONG_VARIABLE, WITHOUT_NUMBA, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
 from tools.support.namespaces import require as require_namespaces

@@ -13,11 +13,11 @@ from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import open_replica
-from raftalloc.system import SystemClock
 from tests.core.support.commands import allocate, code_of, node, not_none
 from tests.core.support.harness import Harness
 

@@ -7,7 +7,8 @@ import socket
 
 import pytest
 
-from raftalloc import ResourceManager, ResourceRequest, system
+from raftalloc import ResourceManager, ResourceRequest
+from raftalloc.runtime import system
 
 F_FULLFSYNC = 51
 

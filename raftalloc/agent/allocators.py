@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftalloc.agent.host import process_start_ticks
+from raftalloc.base.small_files import read_small_json
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.document import Document
 from raftalloc.config.user import AllocatorRecord, load_allocator_records
 from raftalloc.errors import ConfigError
-from raftalloc.small_files import read_small_json
 
 
 def running_allocators() -> list[AllocatorRecord]:

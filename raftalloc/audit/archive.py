@@ -27,6 +27,7 @@ from raftalloc.audit.losses import Loss, find_loss
 from raftalloc.audit.verification import Verified
 from raftalloc.core.codec import entries
 from raftalloc.core.model.restores import JUMP_MIN
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.keyring import (
     NO_ENCRYPTION,
     OVERHEAD_BYTES,
@@ -35,7 +36,6 @@ from raftalloc.security.keyring import (
     Tampered,
     sealing_key_id,
 )
-from raftalloc.system import SystemDisk
 from raftalloc.values.times import iso_time
 
 if TYPE_CHECKING:

@@ -159,7 +159,7 @@ def open_client(connection: Connection) -> Client:
 
 async def cluster_now_ms(client: Client) -> int:
     """Return the later of the cluster clock and the local clock; an idle cluster's clock lags."""
-    from raftalloc.system import SystemClock
+    from raftalloc.runtime.system import SystemClock
 
     usage = await client.usage.utilization()
     return max(usage.at_ms, SystemClock().wall_ms())

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from raftalloc.base.installation import distribution_name
 from raftalloc.errors import ConfigError
-from raftalloc.installation import distribution_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

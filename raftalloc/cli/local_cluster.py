@@ -33,12 +33,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from raftalloc.api.v1 import admin_pb2
+from raftalloc.base.small_files import read_small_json
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config, load_connection
 from raftalloc.config.user import AllocatorRecord
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.security.expiry import system_time_s
-from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

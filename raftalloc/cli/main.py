@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from raftalloc.base.installation import distribution_name
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import HELP_OPTIONS, LazyCommandGroup
-from raftalloc.installation import distribution_name
 
 _INTRODUCTION = """Allocate CPU, memory, GPUs and API quota to agents.
 

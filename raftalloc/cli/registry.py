@@ -15,10 +15,10 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
+from raftalloc.base.installation import require_complete
 from raftalloc.cli import aliases, output
 from raftalloc.cli.plain_values import add_shortcuts
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
-from raftalloc.installation import require_complete
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping

@@ -18,12 +18,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.base.small_files import read_small_json
 from raftalloc.config.load import load_connection
 from raftalloc.config.source import env_var_name
 from raftalloc.config.user import load_allocator_records, load_saved_connection
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
-from raftalloc.small_files import read_small_json
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping

@@ -19,9 +19,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+from raftalloc.base.small_files import read_small_json
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import Pem, TlsFiles
-from raftalloc.small_files import read_small_json
 
 _DAMAGED: Final = (ValueError, KeyError, TypeError)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.base.installation import require_complete
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import TokenRates, build_price_list
 from raftalloc.client.stubs.prices import update_prices
 from raftalloc.errors import InvalidRequest
-from raftalloc.installation import require_complete
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.times import Duration, Timestamp, to_duration_ms, to_epoch_ms

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from raftalloc.agent.allocators import find_cluster_of
+from raftalloc.base.installation import require_complete
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
@@ -22,7 +23,6 @@ from raftalloc.config.clients import ENDPOINTS_VARIABLE
 from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
 from raftalloc.config.user import load_saved_connection
 from raftalloc.errors import DataDirectoryError, InvalidRequest
-from raftalloc.installation import require_complete
 from raftalloc.manager.machine_claim import MachineClaim, up_command
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from raftalloc.base.installation import require_complete
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.config import load_config
-from raftalloc.installation import require_complete
 from raftalloc.manager.base import ManagerBase
 
 _log = logging.getLogger(__name__)

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final, Self
 
 import msgpack
 
-from raftalloc.decoded import checked
+from raftalloc.base.decoded import checked
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
-from raftalloc.ports import RaftMember
+from raftalloc.runtime.ports import RaftMember
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.base.small_files import read_small
 from raftalloc.errors import ConfigError
 from raftalloc.security.certificates import (
     CertificateAndKey,
@@ -34,7 +35,6 @@ from raftalloc.security.expiry import RENEW_SECONDS
 from raftalloc.security.files import Pem
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from raftalloc.security.requirements import check_issuer
-from raftalloc.small_files import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

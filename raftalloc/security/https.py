@@ -6,10 +6,10 @@ import logging
 import ssl
 from typing import TYPE_CHECKING
 
+from raftalloc.base.small_files import read_small
 from raftalloc.errors import ConfigError
 from raftalloc.security.certificates import parse_certificates
 from raftalloc.security.files import TlsFiles
-from raftalloc.small_files import read_small
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -23,8 +23,9 @@ from raftalloc.client.model.setup import ConfigChange
 from raftalloc.config import Config, embedded_config
 from raftalloc.config.options import SECTIONS, Storage
 from raftalloc.errors import ConfigError, OutcomeUnknown, RaftallocError, ReplicaFailed
-from raftalloc.memory import drop_tracebacks
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.memory import drop_tracebacks
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.rpc import Call
 from raftalloc.server.setup.plan import Plan
 from raftalloc.server.setup.quotas import quota_defaults
@@ -33,13 +34,12 @@ from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import open_replica
 from raftalloc.storage.directory import IDENTITY
-from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Rpc
     from raftalloc.server.transport.dispatch import Dispatcher
     from raftalloc.server.wiring.replica import RunningReplica

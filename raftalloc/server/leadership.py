@@ -11,7 +11,7 @@ from raftalloc.errors import NoLeader, NotLeader, Unavailable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.ports import Clock, Consensus
+    from raftalloc.runtime.ports import Clock, Consensus
     from raftalloc.service.leader.ticker import Ticker
 
 LEADER_LOST_SECONDS: Final = 2.0

@@ -28,7 +28,13 @@ import uvloop
 from raftalloc.config import load_config
 from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
-from raftalloc.memory import HeapTrimmer, keep_freed_memory, pace_garbage_collection, refreeze_gc
+from raftalloc.runtime.memory import (
+    HeapTrimmer,
+    keep_freed_memory,
+    pace_garbage_collection,
+    refreeze_gc,
+)
+from raftalloc.runtime.system import explain_bind_failure
 from raftalloc.server.stop_signals import StopSignals
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
 from raftalloc.server.transport.eviction import Evictor
@@ -41,14 +47,13 @@ from raftalloc.server.wiring.credentials import load_credentials, watch_credenti
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
 from raftalloc.storage.disk_space import is_disk_full
-from raftalloc.system import explain_bind_failure
 from raftalloc.telemetry.logs import configure, get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftalloc.config import Config, Replica
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.wiring.context import Ports
     from raftalloc.server.wiring.replica import RunningReplica
 

@@ -22,6 +22,7 @@ from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.raft import offline
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.runtime.system import SystemClock, SystemDisk
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.rekey import rekey
 from raftalloc.server.wiring.replica import installed_version
@@ -45,7 +46,6 @@ from raftalloc.storage.directory import (
 )
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact_start
-from raftalloc.system import SystemClock, SystemDisk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container

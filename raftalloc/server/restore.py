@@ -31,6 +31,7 @@ from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.runtime.system import SystemClock, SystemDisk, SystemRng, sync_directory
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.offline_backup import back_up_directory, identify, require_outside
 from raftalloc.server.restore_check import check_restored
@@ -42,14 +43,13 @@ from raftalloc.storage.backups import BackupHeader, backup_key_id, parse_header,
 from raftalloc.storage.directory import IDENTITY, LOST_AND_FOUND, open_directory, select_key
 from raftalloc.storage.rollups import DIRECTORY as ROLLUPS
 from raftalloc.storage.rollups import RollupStore
-from raftalloc.system import SystemClock, SystemDisk, SystemRng, sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.config import Config
-    from raftalloc.ports import Clock
     from raftalloc.raft.membership import Configuration
+    from raftalloc.runtime.ports import Clock
     from raftalloc.storage.directory import DataDirectory
 
 STAGING: Final = ".restoring"

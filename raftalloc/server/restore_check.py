@@ -12,12 +12,12 @@ from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import check_log
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.service.fsm.event_log import Gaps
 from raftalloc.service.fsm.recovery import recover
 from raftalloc.storage import rollups
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from raftalloc.raft.wal.segments import Identity

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.service.fsm.event_log import extends_chain
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, hash_state
 from raftalloc.service.fsm.thinning import SNAPSHOTS_MAX
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -10,7 +10,7 @@ from concurrent.futures import wait
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from raftalloc.system import kill_children, start_thread
+from raftalloc.runtime.system import kill_children, start_thread
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:

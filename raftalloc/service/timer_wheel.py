@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Timer
+    from raftalloc.runtime.ports import Clock, Timer
 
 LONG_SECONDS: Final = 2.0
 FINE_SLOT_SECONDS: Final = 1 / 1024

@@ -12,9 +12,9 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import SystemClock
 from raftalloc.storage.backups import MAGIC_PREFIX, TEMP_SUFFIX, is_intact
 from raftalloc.storage.disk_space import is_disk_full
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -29,8 +29,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgpack
 from google_crc32c import value
 
-from raftalloc.decoded import checked
+from raftalloc.base.decoded import checked
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import sync_directory, sync_file
 from raftalloc.security.keyring import (
     NO_ENCRYPTION,
     OVERHEAD_BYTES,
@@ -38,7 +39,6 @@ from raftalloc.security.keyring import (
     MissingKey,
     sealing_key_id,
 )
-from raftalloc.system import sync_directory, sync_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

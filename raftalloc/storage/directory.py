@@ -31,7 +31,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Disk
+    from raftalloc.runtime.ports import Disk
 
 FORMAT: Final = 2
 """Format 2 adds encryption. An unencrypted directory is still written in format 1."""

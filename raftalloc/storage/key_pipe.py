@@ -10,13 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from raftalloc.runtime.system import read_frame
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
-from raftalloc.system import read_frame
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import ChildProcess, Spawner
+    from raftalloc.runtime.ports import ChildProcess, Spawner
 
 
 @dataclass(frozen=True, slots=True)

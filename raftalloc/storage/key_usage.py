@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage import rollups
 from raftalloc.storage.backups import backup_key_id
 from raftalloc.storage.directory import is_being_rewritten, read_identity
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from pathlib import Path

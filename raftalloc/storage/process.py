@@ -22,15 +22,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgpack
 
 from raftalloc.errors import DataDirectoryError, RaftallocError, ReplicaFailed
+from raftalloc.runtime.system import SystemClock, SystemDisk, read_frame, write_frame
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.storage.key_pipe import KeyedSpawner, receive_keyring
 from raftalloc.storage.rocks import RocksStore, lower_compaction_priority
-from raftalloc.system import SystemClock, SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.ports import ChildProcess, Clock, Disk, Spawner
+    from raftalloc.runtime.ports import ChildProcess, Clock, Disk, Spawner
 
 Store = TypeVar("Store", bound=RocksStore)
 

@@ -43,7 +43,7 @@ from rocksdict import (
 )
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.runtime.ports import UNSYNCED_BYTES_MAX
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, sealing_key_id
 from raftalloc.storage.disk_space import is_disk_full
 from raftalloc.storage.snapshots import SnapshotStore
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
     from rocksdict import RdictIter
 
-    from raftalloc.ports import Disk
+    from raftalloc.runtime.ports import Disk
 
 READ_BYTES_MAX: Final = 4 << 20
 """Soft size limit for a page of blocks, which grows about tenfold when rendered as JSON."""

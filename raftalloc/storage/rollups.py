@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import sync_directory
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
-from raftalloc.system import sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.directory import is_being_rewritten, read_identity
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

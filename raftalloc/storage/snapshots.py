@@ -28,13 +28,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import RECOVERY_SNAPSHOTS
+from raftalloc.runtime.ports import RECOVERY_SNAPSHOTS
 from raftalloc.security.keyring import NO_ENCRYPTION, OVERHEAD_BYTES, Keyring, sealing_key_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Disk
+    from raftalloc.runtime.ports import Disk
 
 logger = logging.getLogger(__name__)
 

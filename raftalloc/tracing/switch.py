@@ -13,7 +13,7 @@ import threading
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.installation import distribution_name
+from raftalloc.base.installation import distribution_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, reservations_pb2, throttle_pb2
 from raftalloc.client.model.drains import build_drain_request
 from raftalloc.errors import InvalidRequest
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.values.times import to_duration_ms, to_epoch_ms
 from raftalloc.web import quota_editor
 from raftalloc.web.arguments import parse_message, take_text

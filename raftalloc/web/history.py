@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import audit_pb2
 from raftalloc.client.model.audit import CSV_COLUMNS, AuditRecord
 from raftalloc.errors import InvalidRequest
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.encoding import encode_csv
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.listener import Limits, Listener
+from raftalloc.runtime.listener import Limits, Listener
 from raftalloc.web import actions, cost, history, queries
 from raftalloc.web.arguments import take_text
 from raftalloc.web.assets import load_assets

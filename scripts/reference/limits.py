@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc import small_files
 from raftalloc.api import multiplex as multiplex_api
+from raftalloc.base import small_files
 from raftalloc.cli import plain_values
 from raftalloc.config import document, source, syntax
 from raftalloc.core.decide import nodes

@@ -12,12 +12,12 @@ from raftalloc.audit.records import RecordFilter
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Origin, SwitchRules
 from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security import signatures
 from raftalloc.service.fsm.archiver import Archiver
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.service.reads.audit import AuditTrail
 from raftalloc.service.reads.audit_blocks import BlockSource
-from raftalloc.system import SystemClock
 from tests.service.support.fakes import Replica
 from tools.support.memory_store import MemoryStore
 from tools.support.waiting import until

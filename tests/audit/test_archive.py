@@ -9,13 +9,13 @@ from dataclasses import replace
 import msgpack
 import pytest
 
-from raftalloc import system
 from raftalloc.audit.archive import Archive, merge_replicas
 from raftalloc.audit.chain import BrokenTrail
 from raftalloc.audit.checkpoints import Trust
 from raftalloc.audit.verification import verify_export
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import SetQuota
+from raftalloc.runtime import system
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
 from raftalloc.service.fsm import archiver
 from raftalloc.service.reads.audit import AuditTrail

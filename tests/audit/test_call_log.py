@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from raftalloc.core.model.audit import DENIAL, DENIED, DISCLOSURE, OK, RecordCall
 from raftalloc.errors import NotLeader
+from raftalloc.runtime.system import SystemRng
 from raftalloc.service.leader import call_log
 from raftalloc.service.leader.call_log import DETAILED_MAX, CallLog, CallTally
-from raftalloc.system import SystemRng
 from tests.audit.support import FastClock
 from tools.support.waiting import until
 

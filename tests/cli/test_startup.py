@@ -14,7 +14,7 @@ from raftalloc.cli.registry import load_all, walk
 UNUSED = {
     "aiohttp", "cryptography", "numpy", "psutil", "pydantic", "pysyncobj", "rich", "rocksdict", "yaml",
     "raftalloc.client.handles.allocation", "raftalloc.client.model", "raftalloc.client.throttle",
-    "raftalloc.config.schema", "raftalloc.core.model.rules", "raftalloc.manager", "raftalloc.system",
+    "raftalloc.config.schema", "raftalloc.core.model.rules", "raftalloc.manager", "raftalloc.runtime.system",
 }  # fmt: skip
 SCRIPT = """
 import json, sys

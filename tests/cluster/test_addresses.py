@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.client.rpc.transport import GrpcTransport
-from raftalloc.system import SystemRng
+from raftalloc.runtime.system import SystemRng
 from tests.server.support.lossy_proxy import LossyProxy
 from tools.support.waiting import until
 

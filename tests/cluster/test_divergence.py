@@ -18,9 +18,9 @@ from raftalloc.client.client import Client
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
 from raftalloc.errors import Unavailable
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.directory import DIVERGED
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,11 +18,11 @@ from raftalloc.cli.main import app
 from raftalloc.config import load_config, load_connection
 from raftalloc.config.quotas import load_quota_file
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import open_replica
-from raftalloc.system import SystemClock
 
 FLEET = """
 nodes:

@@ -12,7 +12,7 @@ from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.errors import RaftallocError
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from scripts import dashboards
 from tests.deploy.prometheus import check_dashboards, start_prometheus
 from tests.deploy.shipped_files import ALERTS

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftalloc.ports import RaftMember
 from raftalloc.raft.config import check_addresses
 from raftalloc.raft.membership import add_learner, parse_address
+from raftalloc.runtime.ports import RaftMember
 
 
 def member(name: str, host: str) -> RaftMember:

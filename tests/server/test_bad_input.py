@@ -16,7 +16,7 @@ from raftalloc.api.v1 import (
     types_pb2,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.memory import gc_paused
+from raftalloc.runtime.memory import gc_paused
 from tests.server.support.calls import (
     allocate_request,
     call_rpc,

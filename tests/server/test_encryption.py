@@ -22,6 +22,7 @@ from raftalloc.client.client import Client
 from raftalloc.config import embedded_config
 from raftalloc.errors import ConfigError, DataDirectoryError
 from raftalloc.raft.offline import inspect_log
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
 from raftalloc.server.embedded import open_embedded
 from raftalloc.server.wiring.context import system_ports
@@ -30,7 +31,6 @@ from raftalloc.storage.directory import mark_stopped, open_directory, read_stopp
 from raftalloc.storage.key_usage import key_ids
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import rekey_rollups
-from raftalloc.system import SystemDisk
 from tests.keys import FIRST, MARK, SECOND, THIRD, file_contents, files_with_plaintext, joined
 from tests.server.support.rollups import grants_in_rollups
 from tools.simulation.disk import Killed

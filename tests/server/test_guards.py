@@ -19,8 +19,8 @@ from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.transport.grpc_server import STREAMS_MAX
-from raftalloc.system import SystemClock
 from tests.server.support import http2
 from tests.server.support.calls import allocate_request, call_rpc, register
 from tools.support.waiting import WAIT_TIMEOUT_S, until

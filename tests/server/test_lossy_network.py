@@ -14,10 +14,10 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock, SystemRng
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import open_replica
-from raftalloc.system import SystemClock, SystemRng
 from tests.server.support.cluster import cluster_config
 from tests.server.support.lossy_proxy import LossyProxy
 from tools.support.waiting import until

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.directory import open_directory
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from pathlib import Path

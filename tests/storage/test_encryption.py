@@ -11,6 +11,7 @@ from google_crc32c import value
 from rocksdict import Options, Rdict
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import SystemDisk, SystemSpawn
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
 from raftalloc.storage import snapshots
 from raftalloc.storage.backups import MAGIC, BackupWriter, backup_key_id, read_backup
@@ -18,7 +19,6 @@ from raftalloc.storage.directory import mark_stopped, read_stopped_index
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk, SystemSpawn
 from tests.keys import FIRST, MARK, SECOND, files_with_plaintext, joined
 
 NAME = MARK.encode()

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from unittest.mock import patch
 
-from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.runtime.ports import UNSYNCED_BYTES_MAX
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 from tests.conftest import Run
 
 

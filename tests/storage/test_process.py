@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
+from raftalloc.runtime.system import SystemDisk, SystemSpawn
 from raftalloc.storage import process
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk, SystemSpawn
 
 if TYPE_CHECKING:
     from tests.conftest import Run

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.rocks import READ_BYTES_MAX, RocksStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from pathlib import Path

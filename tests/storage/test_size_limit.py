@@ -8,9 +8,9 @@ import time
 import pytest
 
 from raftalloc.core.codec.entries import Block, encode_block
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage import rocks
-from raftalloc.system import SystemDisk
 
 BLOCK_BYTES = 8 << 10
 LIMIT_BYTES = 8 << 20

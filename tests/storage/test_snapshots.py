@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk
 
 
 @pytest.fixture

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
+from raftalloc.runtime.system import SystemDisk, SystemSpawn
 from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk, SystemSpawn
 from tests.keys import FIRST
 from tools.support.memory_store import MemoryStore
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
-    from raftalloc.ports import PrunableStore
+    from raftalloc.runtime.ports import PrunableStore
     from tests.conftest import Run
 
 

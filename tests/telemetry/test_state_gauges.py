@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftalloc import Priority, ResourceManager
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.telemetry import gauge_tables
 from raftalloc.telemetry.gauge_tables import GaugeTable, TableCollector
 from raftalloc.telemetry.metrics import Metrics

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.cli.output import Exit
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
-from raftalloc.memory import keep_freed_memory
+from raftalloc.runtime.memory import keep_freed_memory
 from tools.bench import guard
 from tools.bench.aged import aged, names
 from tools.bench.agents import agents

@@ -13,7 +13,7 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from tools.chaos.effects import promised
 from tools.chaos.report import Violation
 

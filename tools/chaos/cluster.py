@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.agent.host import process_start_ticks
 from raftalloc.cli.local_cluster import FIRST_PORTS, HOST, LocalCluster, Process, free_ports
 from raftalloc.config import load_config
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.security.key_files import create_key_file
-from raftalloc.system import SystemClock
 from tools.chaos.plan import HUNG_DISK
 from tools.support import releases
 

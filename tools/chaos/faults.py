@@ -39,7 +39,7 @@ from raftalloc.api.v1 import access_pb2, admin_pb2
 from raftalloc.cli.local_cluster import GroupError
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError
-from raftalloc.system import sync_directory
+from raftalloc.runtime.system import sync_directory
 from tools.chaos import links, power
 from tools.chaos.calls import CALL_SECONDS
 from tools.chaos.leases import LEASE_SECONDS

@@ -10,10 +10,10 @@ from raftalloc.core.codec import entries
 from raftalloc.core.columnar import columns, varints
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import DataDirectoryError, InvalidRequest
-from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.transport import frames
 from raftalloc.raft.transport.messages import BadMessage
+from raftalloc.runtime.ports import RaftMember
 from raftalloc.server.convert import allocate_batch, batch_request
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.rpc import parse_message

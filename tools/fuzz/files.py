@@ -26,13 +26,13 @@ from raftalloc.raft.wal import records as wal
 from raftalloc.raft.wal import segments
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.recovery import read_log
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.server import restore
 from raftalloc.service.fsm.recovery import decode_local_snapshot
 from raftalloc.storage import backups
 from raftalloc.storage.rollups import RollupStore
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk
 from tools.fuzz.target import UnusableInput, target
 
 FIXTURES = Path(__file__).parents[2] / "tests" / "compat" / "fixtures"

@@ -11,11 +11,11 @@ from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.core.work import Runner
-from raftalloc.ports import RaftMember
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
+from raftalloc.runtime.ports import RaftMember
 from raftalloc.security.keyring import Keyring
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.transport.admission import Admission

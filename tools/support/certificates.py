@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security.certificates import (
     CertificateAndKey,
     create_ca,
@@ -16,7 +17,6 @@ from raftalloc.security.files import TlsFiles
 from raftalloc.security.inspection import ReplicaCredentials
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from raftalloc.security.serials import read_serial_and_expiry
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

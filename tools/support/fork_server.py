@@ -10,7 +10,7 @@ import os
 import sys
 from types import SimpleNamespace
 
-from raftalloc.system import SystemChild, SystemSpawn
+from raftalloc.runtime.system import SystemChild, SystemSpawn
 
 _WORKERS = ["raftalloc.server.worker.main", "raftalloc.server.worker.rollups"]
 _start_interpreter = SystemSpawn.start_child

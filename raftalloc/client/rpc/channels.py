@@ -19,11 +19,11 @@ import grpc
 
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
 from raftalloc.api.multiplex import USER_AGENT
+from raftalloc.base.installation import is_client_only
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.status import DNS_FAILURES
 from raftalloc.errors import ConfigError, Unavailable
-from raftalloc.installation import is_client_only
 from raftalloc.security.contexts import PemReloader
 from raftalloc.security.expiry import check_pem_dates, system_time_s
 from raftalloc.security.files import TlsFiles

@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar, get_args, overload
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import (
     Column,
@@ -33,7 +34,6 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.fields import StringTableBuilder, select_strings
 from raftalloc.core.encoding.layout import ITEMS_MAX, Field, Layout, UnionLayout
 from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
-from raftalloc.frozen import fast_init
 
 Item = TypeVar("Item", covariant=True)
 COMMANDS = UnionLayout(get_args(Command))

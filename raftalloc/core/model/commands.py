@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core.model import (
     access,
     costs,
@@ -29,7 +30,6 @@ from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.placement_spec import Constraint as Constraint
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
-from raftalloc.frozen import fast_init
 
 LOW: Final = 1
 MEDIUM: Final = 2

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.frozen import fast_init
 
 GRANTED: Final = 1
 QUEUED: Final = 2

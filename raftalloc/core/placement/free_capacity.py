@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.node_assignments import UNPLACED
@@ -15,7 +16,6 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.fleet.matrix import weighted_score
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS, ProtectedStarts
 from raftalloc.core.state.root import State
-from raftalloc.frozen import fast_init
 
 
 @fast_init

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.integrations.llm.refusals import explain_rejection
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from raftalloc.errors import Rejected

@@ -21,7 +21,7 @@ from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remain
 from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.prompt_cache import LONG_TTL_S
 from raftalloc.integrations.llm.reader import ResponseReader
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.values.rates import COUNT_MAX
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from raftalloc.integrations.llm.billable import (
     Counts,
     Details,
 )
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.values.text import quote
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import unmetered_call, unpriced_tool
 from raftalloc.integrations.llm.unseen import find_unseen_input
 from raftalloc.integrations.llm.usage import find_tier
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from raftalloc import Permit, RateLimiter, SyncRateLimiter

@@ -16,7 +16,7 @@ from raftalloc.integrations.llm.payload import (
     as_text,
     parse_object,
 )
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

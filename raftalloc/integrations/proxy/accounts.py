@@ -22,7 +22,7 @@ from raftalloc.core.model.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.errors import overloaded
 from raftalloc.integrations.proxy.headers import AGENT, PRIORITY, QUOTA, WORKFLOW
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.tracing.switch import leave_trace
 from raftalloc.values.keywords import parse_enum
 from raftalloc.values.times import to_datetime

@@ -17,7 +17,7 @@ from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall
 from raftalloc.integrations.proxy.errors import ProxyError, to_response
 from raftalloc.integrations.proxy.monitoring import CallMonitor
-from raftalloc.listener import PARSER_LOG
+from raftalloc.runtime.listener import PARSER_LOG
 from raftalloc.security.names import is_loopback
 from raftalloc.telemetry.proxy_metrics import ProxySample
 

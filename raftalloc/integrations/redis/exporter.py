@@ -24,7 +24,7 @@ from raftalloc.integrations.redis.keyspace import (
     Update,
     WriteConflict,
 )
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Timer
+    from raftalloc.runtime.ports import Clock, Timer
 
 TICK_SECONDS: Final = 0.2
 """Maximum tick interval, for work that has no deadline of its own."""

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import RaftSnapshot
     from raftalloc.raft.membership import Configuration
+    from raftalloc.runtime.ports import RaftSnapshot
 
 
 @dataclass(frozen=True, slots=True)

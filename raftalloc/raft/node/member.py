@@ -31,10 +31,10 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping
 
-    from raftalloc.ports import Clock, LogDisk, Net, RaftMember, Rng, SnapshotMachine
     from raftalloc.raft.config import Timing
     from raftalloc.raft.membership import Configuration
     from raftalloc.raft.protocol.core import RaftCore
+    from raftalloc.runtime.ports import Clock, LogDisk, Net, RaftMember, Rng, SnapshotMachine
     from raftalloc.security.contexts import TlsContexts
 
 logger = logging.getLogger(__name__)

@@ -20,7 +20,6 @@ from raftalloc.raft.membership import MEMBERSHIP, Peer
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftalloc.ports import RaftMember
     from raftalloc.raft.membership import Configuration
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
     from raftalloc.raft.wal.log_state import Entry
+    from raftalloc.runtime.ports import RaftMember
 
 logger = logging.getLogger(__name__)
 

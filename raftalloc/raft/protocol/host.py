@@ -8,10 +8,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from raftalloc.errors import Unavailable
-    from raftalloc.ports import Clock, LogDisk, Rng, SnapshotMachine
     from raftalloc.raft.config import Timing
     from raftalloc.raft.membership import Configuration
     from raftalloc.raft.transport.base import Message
+    from raftalloc.runtime.ports import Clock, LogDisk, Rng, SnapshotMachine
     from raftalloc.security.keyring import Keyring
 
 

@@ -24,7 +24,6 @@ from raftalloc.raft.protocol.snapshot_spool import SnapshotSpool, remove_stale_s
 from raftalloc.raft.wal.recovery import REMEDY
 
 if TYPE_CHECKING:
-    from raftalloc.ports import RaftSnapshot
     from raftalloc.raft.membership import Peer
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.applier import Applier
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
+    from raftalloc.runtime.ports import RaftSnapshot
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.ports import RaftSnapshot
+from raftalloc.runtime.ports import RaftSnapshot
 
 if TYPE_CHECKING:
     from raftalloc.raft.membership import Peer

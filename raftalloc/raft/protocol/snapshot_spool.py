@@ -13,9 +13,9 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import LogDisk, LogFile
     from raftalloc.raft.membership import Peer
     from raftalloc.raft.transport.base import Message
+    from raftalloc.runtime.ports import LogDisk, LogFile
 
 SPOOL_FILE: Final = "incoming.tmp"
 OUT_OF_ORDER_CHUNKS_MAX: Final = 8

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 BURST: Final = 64.0
 PER_SECOND: Final = 32.0

@@ -31,7 +31,7 @@ from raftalloc.security.channel import ChannelError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Stream
+    from raftalloc.runtime.ports import Clock, Stream
     from raftalloc.security.channel import Channel
 
 HANDSHAKE_SECONDS: Final = 5.0

@@ -13,7 +13,7 @@ from raftalloc.raft.transport.base import Transport
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 
 class LocalNetwork:

@@ -24,8 +24,8 @@ from raftalloc.security.names import REPLICA
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftalloc.ports import Clock, Net, Rng, Timer
     from raftalloc.raft.transport.messages import BadMessage
+    from raftalloc.runtime.ports import Clock, Net, Rng, Timer
     from raftalloc.security.channel import Channel
     from raftalloc.security.contexts import TlsContexts
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from raftalloc.system import (
+from raftalloc.runtime.system import (
     SystemDisk,
     is_same_file,
     open_with_retry,

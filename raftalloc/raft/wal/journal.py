@@ -29,10 +29,10 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from raftalloc.ports import LogDisk
     from raftalloc.raft.wal.log_state import Entry
     from raftalloc.raft.wal.records import Record
     from raftalloc.raft.wal.writer import BatchWrite
+    from raftalloc.runtime.ports import LogDisk
 
 logger = logging.getLogger(__name__)
 

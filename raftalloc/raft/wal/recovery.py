@@ -30,7 +30,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import LogDisk
+    from raftalloc.runtime.ports import LogDisk
 
 PYSYNCOBJ_JOURNAL: Final = "journal"
 """File name of pysyncobj's journal, which is not supported."""

@@ -13,8 +13,8 @@ from raftalloc.raft.wal.writer import SegmentWriter
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftalloc.ports import LogDisk
     from raftalloc.raft.wal.segments import Identity
+    from raftalloc.runtime.ports import LogDisk
     from raftalloc.security.keyring import Keyring
 
 _BATCH_BYTES: Final = 1 << 20

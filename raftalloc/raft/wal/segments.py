@@ -24,7 +24,7 @@ from typing import Final
 import msgpack
 from google_crc32c import value
 
-from raftalloc.decoded import checked
+from raftalloc.base.decoded import checked
 from raftalloc.raft.wal.records import (
     BATCH_HEADER_BYTES,
     NONCE_BYTES,

@@ -33,9 +33,9 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import LogDisk, LogFile
     from raftalloc.raft.wal.log_state import LogState
     from raftalloc.raft.wal.recovery import RecoveredLog
+    from raftalloc.runtime.ports import LogDisk, LogFile
 
 FIRST_SEGMENT_BYTES: Final = 1 << 20
 """Segments double from this size up to the configured limit, so a small log uses little space."""

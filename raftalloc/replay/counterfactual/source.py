@@ -9,13 +9,13 @@ from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import Compacted, InvalidRequest
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.service.fsm.retention import first_index_since
 from raftalloc.service.reads.rewind import MissingBlocks, StateCursor
 from raftalloc.storage.directory import DirectoryIdentity, read_identity, select_key
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.core.state.access import Access
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.auth.policy import AccessPolicy
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.clock import ClusterClock

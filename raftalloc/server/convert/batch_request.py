@@ -38,7 +38,7 @@ from raftalloc.core.encoding.blocks import MixedRecords as Records
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
-from raftalloc.memory import drop_tracebacks
+from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.server import item_counts, validation
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.request_cache import (

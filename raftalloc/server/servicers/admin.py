@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping
 
     from raftalloc.config import Config
-    from raftalloc.ports import Clock, Consensus, EventReader
+    from raftalloc.runtime.ports import Clock, Consensus, EventReader
     from raftalloc.security.inspection import ReplicaCredentials
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call

@@ -10,14 +10,14 @@ from raftalloc.api.v1 import admin_pb2
 from raftalloc.config.load import is_reserved_replica_id
 from raftalloc.config.options import NAME_PATTERN
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS
+from raftalloc.runtime.ports import RaftMember
 from raftalloc.security.names import is_dialable, is_ip_address
 from raftalloc.server import validation
 
 if TYPE_CHECKING:
     from raftalloc.config import Config
-    from raftalloc.ports import Consensus
+    from raftalloc.runtime.ports import Consensus
     from raftalloc.server.rpc import Call
 
 

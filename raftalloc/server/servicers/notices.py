@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.steps import Steps

@@ -40,7 +40,7 @@ from raftalloc.service.leader.slots import Slots
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Rng
+    from raftalloc.runtime.ports import Clock, Rng
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.clock import ClusterClock

@@ -23,7 +23,7 @@ from raftalloc.service.leader.backlog import RANK_NAMES
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.command_cost import CommandCost
     from raftalloc.service.steps import Waker
 

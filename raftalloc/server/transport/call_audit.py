@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.ports import Consensus, RaftMember
+    from raftalloc.runtime.ports import Consensus, RaftMember
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 RESERVED_DESCRIPTORS: Final = 512
 """Descriptors reserved for the Raft log, the store process, and Raft and HTTP connections."""

@@ -33,7 +33,7 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftalloc.memory import drop_tracebacks
+from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
 from raftalloc.server.rpc import (

@@ -23,7 +23,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 SWEEP_SECONDS: Final = 1.0
 EVICTIONS_PER_SWEEP_MAX: Final = 500

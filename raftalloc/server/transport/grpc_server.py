@@ -20,7 +20,7 @@ from grpc_reflection.v1alpha import reflection
 from raftalloc.api import multiplex
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
 from raftalloc.errors import Overloaded, Unauthenticated, Unavailable
-from raftalloc.memory import drop_tracebacks
+from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.security.serials import read_serial_and_expiry
 from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call

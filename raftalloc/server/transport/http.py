@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from raftalloc.listener import Limits, Listener
+from raftalloc.runtime.listener import Limits, Listener
 from raftalloc.telemetry.exposition import CONTENT_TYPE
 
 if TYPE_CHECKING:

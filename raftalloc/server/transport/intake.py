@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL
 from raftalloc.core import work
 from raftalloc.errors import Overloaded
-from raftalloc.memory import drop_tracebacks
+from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.service.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Call
     from raftalloc.server.transport.admission import Admission
     from raftalloc.service.fsm.gate import Gate

@@ -23,7 +23,7 @@ from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 
-    from raftalloc.ports import Clock, Rng
+    from raftalloc.runtime.ports import Clock, Rng
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.telemetry.metrics import Metrics
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.transport.forward import Forwarder
 

@@ -13,7 +13,7 @@ from raftalloc.service.watch.streams import LEADER_CHECK_SECONDS, LEADERLESS_SEC
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from raftalloc.ports import Clock, Consensus, Timer
+    from raftalloc.runtime.ports import Clock, Consensus, Timer
 
     End = Callable[[Unavailable], None]
 

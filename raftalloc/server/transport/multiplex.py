@@ -18,7 +18,7 @@ from grpc import StatusCode
 from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, DELAY_MS_MAX, PACKED_BYTES_MAX
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
-from raftalloc.memory import drop_tracebacks
+from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.server import validation
 from raftalloc.server.rpc import (
     AUTHORIZATION,

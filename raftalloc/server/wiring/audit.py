@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 
 from raftalloc.audit.archive import Archive, owner_name
 from raftalloc.audit.checkpoints import Issuer
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.transport.call_audit import CallAuditor
 from raftalloc.service.fsm.archiver import Archiver
 from raftalloc.service.leader.call_log import CallLog
 from raftalloc.service.reads.audit import AuditTrail
 from raftalloc.service.reads.audit_blocks import BlockSource
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from raftalloc.audit.checkpoints import SigningKey
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
     from raftalloc.security.keyring import Keyring
     from raftalloc.server.wiring.context import BuildContext
     from raftalloc.server.wiring.instrumented import InstrumentedReplica

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
-from raftalloc.ports import RaftMember
+from raftalloc.runtime.ports import RaftMember
 from raftalloc.server.setup.plan import Plan
 
 if TYPE_CHECKING:

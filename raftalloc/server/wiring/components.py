@@ -22,6 +22,7 @@ from raftalloc.raft.membership import voter_ids
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.wal.journal import check_log
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.runtime.system import CpuPressure
 from raftalloc.server.leadership import Leadership
 from raftalloc.server.servicers.spending import SpendingMonitor
 from raftalloc.server.wiring.audit import Audit, open_audit
@@ -66,13 +67,12 @@ from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import describe_set_aside, rekey_rollups
-from raftalloc.system import CpuPressure
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import (
+    from raftalloc.runtime.ports import (
         CheckableStore,
         EventReader,
         PrunableStore,

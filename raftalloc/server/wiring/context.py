@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
-from raftalloc.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
+from raftalloc.runtime.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AsyncExitStack
 
     from raftalloc.config import Config
-    from raftalloc.ports import (
+    from raftalloc.runtime.ports import (
         Clock,
         Disk,
         LogDisk,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """The replica's interfaces to the operating system (see `raftalloc.ports`)."""
+    """The replica's interfaces to the operating system (see `raftalloc.runtime.ports`)."""
 
     clock: Clock
     disk: Disk

@@ -10,7 +10,7 @@ from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from raftalloc.config import Config
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.security.inspection import ReplicaCredentials
 
 POLL_SECONDS: Final = 2.0

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import ReplicaFailed
 from raftalloc.raft.wal.journal import DATA_GONE_REMEDY
-from raftalloc.system import is_same_file
+from raftalloc.runtime.system import is_same_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 POLL_SECONDS: Final = 1.0
 

@@ -12,7 +12,7 @@ from raftalloc.service.fsm.scrubber import Scrubber
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from raftalloc.ports import CheckableStore, Clock, LogDisk
+    from raftalloc.runtime.ports import CheckableStore, Clock, LogDisk
     from raftalloc.telemetry.metrics import Metrics
 
 Result = TypeVar("Result")

@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.fastpath import kernel, runner
 from raftalloc.core.fastpath.job_arrays import count_requested
-from raftalloc.memory import evict_library_pages
+from raftalloc.runtime.memory import evict_library_pages
 from raftalloc.service.fsm.kernel_cache import NotCompiled, load_cached
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import AppliedEntry
 
 logger = get_logger(__name__)

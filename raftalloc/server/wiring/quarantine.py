@@ -17,7 +17,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftalloc.ports import Disk
+    from raftalloc.runtime.ports import Disk
     from raftalloc.service.peers.divergence import Divergence
 
 log = get_logger(__name__)

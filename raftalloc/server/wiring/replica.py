@@ -18,6 +18,7 @@ from raftalloc.core.query.reservations import count_at_risk, count_unbooked
 from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.auth.authorizer import Authorizer
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.convert.placement import parse_default_policy
@@ -58,7 +59,6 @@ from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
 from raftalloc.service.leader.waiting_room import WaitingRoom
 from raftalloc.service.reads.tenant_events import OwnerCache
 from raftalloc.service.reads.timeline import Timelines
-from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.tracing.switch import get_tracer
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftalloc.config import Config
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.server.wiring.components import Components
     from raftalloc.server.wiring.context import Ports
     from raftalloc.service.fsm.engine import AppliedEntry

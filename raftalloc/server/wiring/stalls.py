@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 WRITE_SECONDS_MAX: Final = 3.0
 SNAPSHOT_SECONDS_MAX: Final = 60.0

@@ -24,6 +24,7 @@ import msgpack
 from raftalloc.analytics.run_times import RecentWork
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.codec.entries import content_digest
+from raftalloc.runtime.system import SystemDisk, read_frame, write_frame
 from raftalloc.server.convert.explain import explain_decision
 from raftalloc.server.convert.placement import DefaultPolicy, parse_default_policy
 from raftalloc.server.rpc import Call
@@ -35,7 +36,6 @@ from raftalloc.service.reads.rewind import MissingBlocks, SnapshotDirectory, Sta
 from raftalloc.service.reads.start_ranges import predict_ranges
 from raftalloc.storage.key_pipe import receive_keyring
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

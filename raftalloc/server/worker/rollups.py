@@ -26,6 +26,7 @@ from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError, InvalidRequest
+from raftalloc.runtime.system import SystemClock, SystemDisk, read_frame, write_frame
 from raftalloc.server.worker.rollup_tasks import TASKS
 from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.fsm.recovery import decode_local_snapshot
@@ -34,12 +35,11 @@ from raftalloc.service.rollups.worker import Position
 from raftalloc.storage.key_pipe import receive_keyring
 from raftalloc.storage.rollups import DIRECTORY, RollupStore
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemClock, SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.security.keyring import Keyring
     from raftalloc.storage.rollups import Export, Import
 

@@ -21,8 +21,8 @@ from raftalloc.audit.revocations import Revocation
 from raftalloc.core.codec import entries
 from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.errors import DataDirectoryError, RaftallocError
+from raftalloc.runtime.system import start_thread
 from raftalloc.service.fsm.restores import find_restore_over
-from raftalloc.system import start_thread
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftalloc.audit.archive import Archive
     from raftalloc.audit.checkpoints import Issuer
-    from raftalloc.ports import Clock, EventReader
+    from raftalloc.runtime.ports import Clock, EventReader
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.retention import Retention
 

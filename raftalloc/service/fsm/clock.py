@@ -26,7 +26,7 @@ from raftalloc.service.fsm.wall_clocks import WallClocks
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 TOLERANCE_MS: Final = 2_000
 """A smaller offset starts no correction."""

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core import machine, work
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
@@ -37,7 +38,6 @@ from raftalloc.core.model.recovery import SchedulingPaused
 from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
-from raftalloc.frozen import fast_init
 from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
 from raftalloc.service.fsm.failures import EncodingFailed, EntryFailed
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
     from raftalloc.core.model.records import Outcome
-    from raftalloc.ports import Clock, EventStore, RaftSnapshot, Timer
+    from raftalloc.runtime.ports import Clock, EventStore, RaftSnapshot, Timer
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.fsm.snapshotter import SerializedState
 

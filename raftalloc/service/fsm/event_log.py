@@ -18,7 +18,7 @@ from raftalloc.core.codec import entries
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import EventStore
+    from raftalloc.runtime.ports import EventStore
 
 INDEX_MAX: Final = (1 << 63) - 1
 

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.encoding.blocks import MixedRecords
     from raftalloc.core.model.events import EventRecord
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
 
 RULES_KEY: Final = "rules"
 """Marks the block that left rules version 1, where the full audit trail starts."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 LATENCY_SECONDS: Final = 0.25
 """Ordinary latency, which a client allows for when it renews."""

@@ -14,17 +14,17 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.base.decoded import checked
 from raftalloc.core.codec.entries import CHAIN_START, decode_block, decode_state
 from raftalloc.core.state.root import State
-from raftalloc.decoded import checked
 from raftalloc.errors import DataDirectoryError
-from raftalloc.memory import gc_paused
-from raftalloc.ports import RaftSnapshot
+from raftalloc.runtime.memory import gc_paused
+from raftalloc.runtime.ports import RaftSnapshot
 from raftalloc.service.fsm.replay import DecidedOtherwise, ReplayCost, Replayer
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import EventStore
+    from raftalloc.runtime.ports import EventStore
     from raftalloc.service.fsm.event_log import Gaps
 
 logger = get_logger(__name__)

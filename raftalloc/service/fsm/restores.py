@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock, EventReader
+    from raftalloc.runtime.ports import Clock, EventReader
 
 _PROBE_STEP: Final = JUMP_MIN // 4
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import RECOVERY_SNAPSHOTS
+from raftalloc.runtime.ports import RECOVERY_SNAPSHOTS
 from raftalloc.service.fsm.event_log import is_first_block
 from raftalloc.service.fsm.restores import last_index_before, stored_ranges
 from raftalloc.service.fsm.thinning import AgedSnapshot, choose_surplus, exceeds_limits
@@ -26,7 +26,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import EventReader, PrunableStore
+    from raftalloc.runtime.ports import EventReader, PrunableStore
 
 TOLERANCE: Final = 1 / 16
 """How far a cutoff may move to meet a snapshot: below the size limit, or beyond the age limit."""

@@ -10,11 +10,11 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
-from raftalloc.ports import RECOVERY_SNAPSHOTS
+from raftalloc.runtime.ports import RECOVERY_SNAPSHOTS
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import CheckableStore, Clock
+    from raftalloc.runtime.ports import CheckableStore, Clock
 
 PASS_SECONDS: Final = 6 * 3600.0
 PAUSE_SECONDS: Final = 0.05

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 PART_BYTES: Final = 1 << 20
 PAUSE_SECONDS_MAX: Final = 5.0

@@ -14,7 +14,7 @@ from __future__ import annotations
 from math import sqrt
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.ports import RECOVERY_SNAPSHOTS
+from raftalloc.runtime.ports import RECOVERY_SNAPSHOTS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

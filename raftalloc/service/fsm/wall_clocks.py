@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 REPORT_SECONDS_MAX: Final = 5.0
 """Age after which a report no longer counts. Peers send one every second."""

@@ -32,7 +32,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftalloc.ports import Clock, EventStore, Peers
+    from raftalloc.runtime.ports import Clock, EventStore, Peers
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.reads.past_states import PastStates

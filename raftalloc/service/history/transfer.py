@@ -21,7 +21,7 @@ from raftalloc.service.reads.past_states import LogPosition, ReaderError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import Clock, EventReader, Peers
+    from raftalloc.runtime.ports import Clock, EventReader, Peers
     from raftalloc.service.reads.past_states import PastStates
 
 RESPONSE_TIMEOUT_SECONDS: Final = 30.0

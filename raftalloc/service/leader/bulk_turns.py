@@ -16,7 +16,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 PAUSE_SHARE: Final = 0.5
 """The largest part of the time for which bulk work pauses."""

@@ -24,7 +24,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import Clock, Peers, Rng
+    from raftalloc.runtime.ports import Clock, Peers, Rng
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import Proposer
 

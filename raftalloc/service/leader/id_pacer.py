@@ -12,7 +12,7 @@ from raftalloc.core.model.restores import ISSUED_PER_MS_MAX
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 _PER_SECOND: Final = 1000 * ISSUED_PER_MS_MAX
 _SLEEP_SECONDS_MIN: Final = 0.005

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.query.allocation_columns import Grants
-    from raftalloc.ports import Consensus, Timer
+    from raftalloc.runtime.ports import Consensus, Timer
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.bulk_turns import BulkTurns

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.commands import CommandEnvelope
-    from raftalloc.ports import Clock, Consensus
+    from raftalloc.runtime.ports import Clock, Consensus
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.peers.gossip import Gossip
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock, Consensus
+    from raftalloc.runtime.ports import Clock, Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.leader.proposer import Proposer

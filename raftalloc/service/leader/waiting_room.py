@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftalloc.core.model.throttle import DropClaims
-    from raftalloc.ports import Clock, Consensus
+    from raftalloc.runtime.ports import Clock, Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.leader.proposer import Proposer

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.fsm.snapshotter import SerializedState
 

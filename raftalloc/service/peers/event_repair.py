@@ -25,7 +25,7 @@ from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Clock, Peers, Timer
+    from raftalloc.runtime.ports import Clock, Peers, Timer
     from raftalloc.service.fsm.engine import Engine
 
 logger = get_logger(__name__)

@@ -29,7 +29,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence, Sized
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 logger = get_logger(__name__)
 

@@ -14,14 +14,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import RaftSnapshot
+from raftalloc.runtime.ports import RaftSnapshot
 from raftalloc.service.fsm.recovery import decode_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from raftalloc.core.state.root import State
-    from raftalloc.ports import EventStore
+    from raftalloc.runtime.ports import EventStore
     from raftalloc.service.fsm.engine import Engine
 
 

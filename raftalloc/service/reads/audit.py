@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftalloc.audit.archive import Blocks
     from raftalloc.audit.checkpoints import Issuer
     from raftalloc.audit.records import AuditRecord, RecordFilter
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.audit_blocks import BlockSource, Coverage
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftalloc.audit.archive import Archive, Blocks, Segment
     from raftalloc.audit.losses import Loss
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
 
 _FIRST_PAGE_BLOCKS: Final = 4
 """Blocks can be large, and one may fill a response. So pages start small and double."""

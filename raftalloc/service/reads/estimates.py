@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from raftalloc.analytics.start_intervals import RequestClass, StartIntervals
     from raftalloc.core.state.root import State
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.reads.past_states import PastStates
 

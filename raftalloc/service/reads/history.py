@@ -33,7 +33,7 @@ from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filt
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Allocation, PendingRequestView
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
     from raftalloc.service.fsm.engine import Engine
 
 INDEX_MAX: Final = (1 << 63) - 1

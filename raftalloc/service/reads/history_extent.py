@@ -9,7 +9,7 @@ from raftalloc.core.codec import entries
 from raftalloc.service.fsm.event_log import is_first_block
 
 if TYPE_CHECKING:
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ from raftalloc.service.reads.live_copy import LiveCopier
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import ChildProcess, Clock, EventReader, Spawner, Timer
+    from raftalloc.runtime.ports import ChildProcess, Clock, EventReader, Spawner, Timer
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 

@@ -9,7 +9,7 @@ from raftalloc.service.reads.forecast import HYPOTHETICAL
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.reads.start_ranges import StartRange, StartRanges
 
 CHEAP_SECONDS: Final = 1.0

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftalloc.core.access.scope import Scope
     from raftalloc.core.model.commands import CommandEnvelope
     from raftalloc.core.model.events import Event, EventRecord
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.watch.streams import WatchBatch
 

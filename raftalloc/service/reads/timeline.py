@@ -15,7 +15,7 @@ from raftalloc.service.reads.history import INDEX_MAX, PAGE_BLOCKS
 from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filter_events
 
 if TYPE_CHECKING:
-    from raftalloc.ports import EventReader
+    from raftalloc.runtime.ports import EventReader
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.tenant_events import TenantEvents
 

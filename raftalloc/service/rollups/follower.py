@@ -29,7 +29,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Peers, Timer
+    from raftalloc.runtime.ports import Clock, Peers, Timer
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.rollups.worker import RollupWorker

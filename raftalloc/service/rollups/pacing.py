@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
 
 PAGE_BLOCKS: Final = 256
 CPU_SHARE: Final = 0.02

@@ -24,7 +24,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Clock, Peers
+    from raftalloc.runtime.ports import Clock, Peers
     from raftalloc.service.rollups.worker import RollupWorker
 
 RESPONSE_TIMEOUT_SECONDS: Final = 10.0

@@ -11,7 +11,7 @@ from raftalloc.errors import ReplicaFailed, Unavailable
 from raftalloc.service.reads.past_states import REPLY_OK, ReaderError
 
 if TYPE_CHECKING:
-    from raftalloc.ports import ChildProcess, Spawner
+    from raftalloc.runtime.ports import ChildProcess, Spawner
 
 
 class Position(NamedTuple):

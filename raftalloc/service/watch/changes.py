@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftalloc.core.model.events import EventRecord
-    from raftalloc.ports import Clock
+    from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.steps import Waker
 

@@ -35,7 +35,7 @@ from raftalloc.service.watch.subscriptions import (
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 
-    from raftalloc.ports import Clock, EventReader, Timer
+    from raftalloc.runtime.ports import Clock, EventReader, Timer
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.watch.subscriptions import EventFilter, FilterMatch, LoggedEvent
 

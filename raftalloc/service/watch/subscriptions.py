@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.encoding.blocks import RecordColumns
     from raftalloc.core.model.events import Event, EventRecord
-    from raftalloc.ports import Clock, Timer
+    from raftalloc.runtime.ports import Clock, Timer
     from raftalloc.service.fsm.engine import AppliedEntry
 
 EVENTS_MAX: Final = 1_024

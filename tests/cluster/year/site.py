@@ -17,7 +17,7 @@ from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
 from raftalloc.config import load_config
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 SECONDS_MAX = 240
 CLOCK = SystemClock()

@@ -9,8 +9,8 @@ from raftalloc.client.client import Client
 from raftalloc.integrations.export.runner import catch_up
 from raftalloc.integrations.postgres.exporter import PostgresExporter
 from raftalloc.integrations.redis.exporter import RedisExporter
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
-from raftalloc.system import SystemClock
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 HOSTILE_NAMES = [

@@ -9,7 +9,7 @@ import httpx2
 import openai
 import pytest
 
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from tests.integrations.llm.support import cached, create, eventually, user, words
 from tools.support.mock_provider.account import Bucket
 from tools.support.mock_provider.replies import Reply, error_reply, stream_reply

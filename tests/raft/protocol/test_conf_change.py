@@ -14,10 +14,10 @@ from raftalloc.errors import (
     OutcomeUnknown,
     Rejected,
 )
-from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.protocol.conf_change import ConfChanger
+from raftalloc.runtime.ports import RaftMember
 from tests.raft.support.simulated import SimulatedCluster
 from tools.support.waiting import until
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot
+from raftalloc.runtime.ports import RaftSnapshot
 from tests.raft.support.simulated import SimulatedCluster
 from tests.raft.support.snapshots import SHORT_TAIL, write
 from tools.support.waiting import until

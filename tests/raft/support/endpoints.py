@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.raft.transport.tcp import TcpTransport
+from raftalloc.runtime.system import SystemClock, SystemNet, SystemRng
 from raftalloc.security.contexts import TlsContexts
-from raftalloc.system import SystemClock, SystemNet, SystemRng
 from tools.support.certificates import Authority
 
 if TYPE_CHECKING:

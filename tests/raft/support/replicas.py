@@ -6,13 +6,13 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.config import Timing
 from raftalloc.raft.syncobj import Replica
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.runtime.ports import RaftSnapshot
+from raftalloc.runtime.system import SystemClock, SystemNet, SystemRng
 from raftalloc.security.contexts import TlsContexts
-from raftalloc.system import SystemClock, SystemNet, SystemRng
 from tools.support.certificates import Authority
 from tools.support.waiting import until
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
-    from raftalloc.ports import Clock, LogDisk, Net, Rng
+    from raftalloc.runtime.ports import Clock, LogDisk, Net, Rng
 
 CLOCK = SystemClock()
 TIMING = Timing(heartbeat_ms=30, election_min_ms=300, election_max_ms=600)

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftalloc.ports import TcpState
 from raftalloc.raft.transport.connection import FRAME_SECONDS, PeerConnection
 from raftalloc.raft.transport.frames import Encoder
+from raftalloc.runtime.ports import TcpState
 from raftalloc.security.channel import PlainChannel
 
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.transport.accept_limits import ELECTION_TYPES, NON_MEMBERS_MAX, NonMemberPeers
-from raftalloc.system import SystemClock
+from raftalloc.runtime.ports import RaftMember
+from raftalloc.runtime.system import SystemClock
 from tests.raft.support.endpoints import Endpoint, node
 from tests.raft.support.replicas import RaftCluster
 from tools.support.certificates import Authority

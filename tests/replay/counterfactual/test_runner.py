@@ -43,10 +43,10 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.replay.counterfactual.matching import BaselineIndex
 from raftalloc.replay.counterfactual.runner import CounterfactualRun, Overrides, evaluate
 from raftalloc.replay.counterfactual.source import ClusterSource, DirectorySource
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.server.wiring import components
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage.snapshots import SnapshotStore
-from raftalloc.system import SystemDisk
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.throttle.harness import caller, cost, rate
 from tests.marks import campaign, slow_after_first

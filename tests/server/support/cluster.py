@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import RunningReplica, open_replica
-from raftalloc.system import SystemClock
 from tools.support.waiting import until
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Rng
+    from raftalloc.runtime.ports import Rng
 
 CHUNK_BYTES = 64 << 10
 

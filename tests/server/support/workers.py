@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.system import SystemSpawn
+from raftalloc.runtime.system import SystemSpawn
 from tools.support import fork_server
 
 

@@ -9,6 +9,7 @@ from raftalloc.api.v1 import allocator_pb2, notices_pb2, usage_pb2
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.keepalive import build_renew_request
 from raftalloc.errors import Overloaded
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.rpc import Call
 from raftalloc.server.transport import admission
 from raftalloc.server.transport.admission import (
@@ -19,7 +20,6 @@ from raftalloc.server.transport.admission import (
     Admission,
 )
 from raftalloc.service.fsm.command_cost import CommandCost
-from raftalloc.system import SystemClock
 from tests.server.auth.support import HOUR_MS, open_harness, request
 from tools.support.waiting import until
 

@@ -13,7 +13,7 @@ from raftalloc.api.ranks import MEDIUM
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.api.v1 import calls_pb2, events_pb2
 from raftalloc.errors import InvalidRequest, Overloaded
-from raftalloc.memory import gc_paused
+from raftalloc.runtime.memory import gc_paused
 from raftalloc.server import item_counts
 from raftalloc.server.rpc import Call, parse_message
 from raftalloc.server.transport import interceptors

@@ -14,12 +14,12 @@ from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.keepalive import build_renew_request
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected, Unauthenticated
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.rpc import Call
 from raftalloc.server.servicers.throttle import TOKEN_REQUESTS_MAX
 from raftalloc.server.transport import admission, intake
 from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.gate import Gate
-from raftalloc.system import SystemClock
 from tests.server.auth.support import HOUR_MS, request, run
 from tests.server.support.calls import PACKAGE, allocate_request, register
 from tools.support.waiting import until

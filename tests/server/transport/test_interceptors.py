@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import InvalidRequest, Overloaded
+from raftalloc.runtime.system import SystemClock, SystemRng
 from raftalloc.server.rpc import SERVICES, Call, Route, Rpc, build_rpc_table
 from raftalloc.server.transport.interceptors import CallInterceptor
-from raftalloc.system import SystemClock, SystemRng
 from raftalloc.telemetry.metrics import Metrics
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftalloc.core.model.commands import CommandEnvelope, Origin
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.wiring import jit_warmup
 from raftalloc.server.wiring.jit_warmup import COMPILE_AFTER_COMMANDS, KernelLoader
-from raftalloc.system import SystemClock
 from tests.core.support.commands import allocate
 
 pytestmark = pytest.mark.slow

@@ -17,11 +17,11 @@ from raftalloc.core import machine
 from raftalloc.core.model.commands import Allocate
 from raftalloc.errors import OutcomeUnknown, RaftallocError
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import open_replica
 from raftalloc.service.fsm.failures import EntryFailed
-from raftalloc.system import SystemClock
 from tests.server.support.calls import allocate_request, call_rpc, register
 from tests.server.support.cluster import cluster_config
 from tools.support.waiting import until

@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.model.commands import CommandEnvelope, OpenSession, Origin
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from tests.marks import slow_after_first
 from tests.service.support.cluster import CLOCK, Cluster
 from tests.service.support.fakes import cpu_request, node

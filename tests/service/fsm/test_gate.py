@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from raftalloc.core import work
-from raftalloc.memory import gc_paused
+from raftalloc.runtime.memory import gc_paused
 from raftalloc.service.fsm.gate import Gate
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftalloc.core.codec import entries
 from raftalloc.errors import Compacted, DataDirectoryError, Unavailable
-from raftalloc.ports import RaftSnapshot
+from raftalloc.runtime.ports import RaftSnapshot
 from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from raftalloc.service.watch.streams import WatchHub
@@ -22,7 +22,7 @@ from tools.support.memory_store import MemoryStore
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from raftalloc.ports import EventStore
+    from raftalloc.runtime.ports import EventStore
     from tests.conftest import Run
 
 ANY = EventFilter()

@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 from raftalloc.errors import ReplicaFailed, Unavailable
+from raftalloc.runtime.system import SystemChild
 from raftalloc.service.reads.estimates import WAIT_SECONDS_MAX, LiveEstimator
 from raftalloc.service.reads.past_states import QUERY_SECONDS_MAX, LogPosition
-from raftalloc.system import SystemChild
 from tests.service.support.fakes import Replica, cpu_request, node, run_ready_tasks
 from tests.service.support.past_states import open_past_states
 from tools.support.waiting import until

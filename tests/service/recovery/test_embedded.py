@@ -12,9 +12,9 @@ from raftalloc.cli.main import app
 from raftalloc.client.client import Client
 from raftalloc.core.model.rules import RULES
 from raftalloc.errors import Rejected, ReplicaFailed
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
 from raftalloc.server.wiring import components
-from raftalloc.system import SystemClock
 from tests.server.support.embedded import allocate, register
 from tests.server.support.restore import restore_embedded
 from tests.service.recovery.faults import plant_faults

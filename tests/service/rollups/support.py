@@ -10,8 +10,8 @@ import psutil
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, ledger_pb2
 from raftalloc.client.client import Client
 from raftalloc.config import embedded_config
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
-from raftalloc.system import SystemClock
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

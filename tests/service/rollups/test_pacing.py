@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from raftalloc.runtime.system import CpuPressure, SystemClock
 from raftalloc.service.rollups import pacing
 from raftalloc.service.rollups.pacing import Pacer
-from raftalloc.system import CpuPressure, SystemClock
 from tests.service.support.fakes import FakeClock
 
 

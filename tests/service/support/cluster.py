@@ -12,6 +12,7 @@ from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.runtime.system import SystemClock, SystemDisk, SystemRng
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.leader.bulk_turns import BulkTurns
@@ -19,7 +20,6 @@ from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemClock, SystemDisk, SystemRng
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -19,7 +19,7 @@ from tools.support.memory_store import MemoryStore
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import EventStore, RaftMember
+    from raftalloc.runtime.ports import EventStore, RaftMember
     from raftalloc.service.fsm.engine import AppliedEntry
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.leader.proposer import ProposalResult

@@ -11,9 +11,9 @@ import pytest
 from raftalloc.core.model.commands import Release
 from raftalloc.core.model.events import Granted
 from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
+from raftalloc.runtime.system import SystemClock
 from raftalloc.service.watch.streams import WatchHub
 from raftalloc.service.watch.subscriptions import EventFilter, FilterChange, Subscription
-from raftalloc.system import SystemClock
 from raftalloc.telemetry.observers import ObserverGuard
 from tests.service.support.fakes import Replica, cpu_request, node, run_ready_tasks
 from tests.service.watch.support import ANY, Reader, SlowStore, watches_of

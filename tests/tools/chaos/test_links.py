@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftalloc.system import SystemStream
+from raftalloc.runtime.system import SystemStream
 from tools.chaos.links import CUT, Impairment, Links
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S, until

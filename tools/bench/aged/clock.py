@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from raftalloc.cli.local_cluster import LocalCluster
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 _OFFSET_BYTES: Final = 8
 

@@ -13,9 +13,9 @@ from typing import Any
 from raftalloc.raft.config import DEFAULT_TIMING
 from raftalloc.raft.syncobj import Replica
 from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.runtime.system import SystemClock, SystemNet, SystemRng
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.security.files import TlsFiles
-from raftalloc.system import SystemClock, SystemNet, SystemRng
 from tools.bench.consensus.engines import MEMBERS
 from tools.bench.consensus.proposing import load
 from tools.bench.support.children import own_cpu_seconds, serve_commands

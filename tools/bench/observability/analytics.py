@@ -18,10 +18,10 @@ import psutil
 
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.access.scope import CLUSTER_WIDE
+from raftalloc.runtime.system import SystemSpawn
 from raftalloc.service.rollups.pacing import PAGE_BLOCKS
 from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.storage.key_pipe import KeyedSpawner
-from raftalloc.system import SystemSpawn
 from tools.bench.observability import synthetic_log
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.registry import Bench, Context

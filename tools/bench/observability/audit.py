@@ -32,11 +32,11 @@ from raftalloc.core.model.commands import (
     SwitchRules,
 )
 from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.runtime.system import SystemClock, SystemDisk
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.reads.audit import AuditTrail
 from raftalloc.service.reads.audit_blocks import BlockSource
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemClock, SystemDisk
 from tools.bench.registry import Bench, Context
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.errors import RaftallocError
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.registry import Bench, Context
 from tools.bench.support import harness

@@ -13,13 +13,13 @@ from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.key_files import create_key_file
 from raftalloc.security.keyring import Key, Keyring
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.rekey import rekey
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemDisk
 from tools.bench.registry import Bench, Context
 from tools.bench.support import harness
 from tools.bench.support.job import WARM_SECONDS

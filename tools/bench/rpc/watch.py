@@ -18,8 +18,8 @@ from raftalloc.api.v1 import events_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.channels import SecureChannels
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security.files import TlsFiles
-from raftalloc.system import SystemClock
 from tools.bench.consensus import floor
 from tools.bench.figures import quantiles_ms
 from tools.bench.registry import Bench, Context

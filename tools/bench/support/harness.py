@@ -18,9 +18,9 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.channels import SecureChannels
 from raftalloc.client.rpc.idempotency import fill_idempotencies
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
-from raftalloc.system import SystemClock
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.profiling.parts import PARTS, sampling_command, seconds_by_part
 from tools.bench.support import job

@@ -11,7 +11,7 @@ import aiohttp
 import uvloop
 from aiohttp import web
 
-from raftalloc.memory import pace_garbage_collection
+from raftalloc.runtime.memory import pace_garbage_collection
 from raftalloc.security.https import HttpsCertificate
 from raftalloc.server.transport.descriptors import raise_descriptor_limit
 from tools.bench.support.children import serve_commands

@@ -14,7 +14,7 @@ from tools.simulation.faults import kinds
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import RaftMember
+    from raftalloc.runtime.ports import RaftMember
     from tools.simulation.replica import ReplicaProcess
     from tools.simulation.rng import RandomSource
     from tools.simulation.world import World

@@ -9,7 +9,7 @@ from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.recovery import decode_snapshot
 
 if TYPE_CHECKING:
-    from raftalloc.ports import RaftSnapshot
+    from raftalloc.runtime.ports import RaftSnapshot
 
 _QUEUE = Engine._queue_snapshot
 _COMPACT = SnapshotSender.compact

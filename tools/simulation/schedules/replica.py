@@ -15,7 +15,6 @@ from unittest import mock
 import pysyncobj.syncobj
 
 from raftalloc.errors import NoLeader
-from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import Peer
@@ -24,6 +23,7 @@ from raftalloc.raft.protocol.core import RaftCore
 from raftalloc.raft.transport.base import Transport
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.runtime.ports import RaftMember
 from raftalloc.security.keyring import NO_ENCRYPTION
 from tools.simulation.disk import SimulatedDisk
 from tools.simulation.rng import RandomSource

@@ -6,13 +6,13 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.adapter import FOLLOWER, LEADER
 from raftalloc.raft.protocol.replication import BATCH_BYTES, WINDOW_BYTES
 from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot, SnapshotTransfer
+from raftalloc.runtime.ports import RaftSnapshot
+from raftalloc.runtime.system import SystemClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers.divergence import SnapshotVerifier
-from raftalloc.system import SystemClock
 from tools.simulation.schedules.replica import B, ScriptedReplica, advance
 from tools.support.memory_store import MemoryStore
 

@@ -32,7 +32,7 @@ from raftalloc.core.model.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.rejections import RULES_UNKNOWN
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote
 from raftalloc.values.times import to_epoch_ms

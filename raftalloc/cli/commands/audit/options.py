@@ -11,7 +11,7 @@ from raftalloc.api.v1 import audit_pb2
 from raftalloc.audit import catalog
 from raftalloc.cli import arguments
 from raftalloc.errors import InvalidRequest
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.values import times
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftalloc.base.installation import is_client_only
 from raftalloc.errors import RaftallocError
-from raftalloc.installation import is_client_only
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -15,10 +15,10 @@ from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Compacted, InvalidRequest, OutcomeUnknown, ReplicaFailed, Unavailable
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.offline_backup import BackupResult
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact_start
-from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

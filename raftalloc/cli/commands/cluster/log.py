@@ -16,10 +16,10 @@ from raftalloc.cli.key_options import KeyOptions
 from raftalloc.core.model.recovery import PAUSE_PREFIX
 from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.raft.offline import check_unused, find_log_directory, inspect_log, skip_entry
+from raftalloc.runtime.system import SystemClock, SystemDisk, SystemRng
 from raftalloc.security.keyring import MissingKey
 from raftalloc.storage.directory import read_stopped_index
 from raftalloc.storage.salvage import check_event_store
-from raftalloc.system import SystemClock, SystemDisk, SystemRng
 
 if TYPE_CHECKING:
     from raftalloc.raft.offline import LogSummary, RecordView

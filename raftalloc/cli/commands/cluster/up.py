@@ -14,6 +14,7 @@ from rich.live import Live
 from raftalloc.agent.allocators import running_allocators, running_clusters
 from raftalloc.agent.host import process_cpu_seconds
 from raftalloc.agent.registration import register_this_machine
+from raftalloc.base.installation import require_complete
 from raftalloc.cli import listen_host, output
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
@@ -30,7 +31,6 @@ from raftalloc.config import load_config
 from raftalloc.config.clients import find_local_directory
 from raftalloc.config.document import Document
 from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
-from raftalloc.installation import require_complete
 from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:

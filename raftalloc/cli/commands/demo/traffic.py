@@ -14,7 +14,7 @@ from raftalloc.cli.commands.demo.showcase import MODELS
 from raftalloc.client.model.placement import Terms
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client

@@ -18,7 +18,7 @@ from raftalloc.cli.signals import shutdown_event
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.autoscale.controller import Autoscaler, Report
 from raftalloc.integrations.autoscale.hooks import CommandHook, Hook, Webhook
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

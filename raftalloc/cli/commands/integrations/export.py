@@ -17,7 +17,7 @@ from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.integrations.export.credentials import redact_arguments
 from raftalloc.integrations.export.runner import Exporter, Report, catch_up, follow
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

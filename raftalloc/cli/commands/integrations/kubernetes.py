@@ -19,7 +19,7 @@ from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.runtime.controller import Component, run_components
-from raftalloc.memory import pace_garbage_collection, refreeze_gc
+from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
 from raftalloc.telemetry import logs
 
 if TYPE_CHECKING:

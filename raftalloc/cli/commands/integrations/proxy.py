@@ -20,7 +20,7 @@ from raftalloc.integrations.proxy.accounts import Accounts
 from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.options import parse_upstreams
 from raftalloc.integrations.proxy.server import ProxyServer
-from raftalloc.memory import pace_garbage_collection, refreeze_gc
+from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
 from raftalloc.security.names import is_loopback
 from raftalloc.server.transport.descriptors import raise_descriptor_limit
 from raftalloc.server.transport.http import HttpServer

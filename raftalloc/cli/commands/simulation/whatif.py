@@ -29,6 +29,7 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     usage_pb2,
 )
+from raftalloc.base.small_files import SMALL_BYTES_MAX, read_small
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.events import limit_events
@@ -57,7 +58,6 @@ from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
-from raftalloc.small_files import SMALL_BYTES_MAX, read_small
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core.model import (
     access,
     costs,
@@ -128,7 +129,6 @@ from raftalloc.core.model.quota_spec import (
     QuotaPassed,
 )
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
-from raftalloc.frozen import fast_init
 
 __all__ = [
     "AWAITING_CAPACITY",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core.model.placement_spec import (
     Label,
 )
@@ -14,7 +15,6 @@ from raftalloc.core.model.saved_request import (
     RequeueSpec,
     SavedRequest,
 )
-from raftalloc.frozen import fast_init
 
 
 @fast_init

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftalloc.frozen import fast_init
+from raftalloc.base.frozen import fast_init
 
 
 @dataclass(frozen=True, slots=True)

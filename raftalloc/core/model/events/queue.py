@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
     NO_PREEMPTION,
@@ -18,7 +19,6 @@ from raftalloc.core.model.placement_spec import (
     total_demand,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.frozen import fast_init
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.frozen import fast_init
+from raftalloc.base.frozen import fast_init
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.kubernetes.apiserver.api import EVENTS, FIELD_MANAGER, ApiError
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.values.text import escape_invisible
 

@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
+from raftalloc.base.small_files import read_small
 from raftalloc.config.yaml_reader import check_yaml_size
 from raftalloc.errors import ConfigError
-from raftalloc.small_files import read_small
 
 FILE_BYTES_MAX: Final = 4 << 20
 _FILE_KEYS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")

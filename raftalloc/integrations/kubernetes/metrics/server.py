@@ -26,8 +26,8 @@ from raftalloc.errors import (
 from raftalloc.integrations.kubernetes.metrics import front_proxy
 from raftalloc.integrations.kubernetes.metrics import values as metric_values
 from raftalloc.integrations.kubernetes.runtime.workqueue import backoff_seconds
-from raftalloc.listener import Limits, Listener
-from raftalloc.system import SystemClock
+from raftalloc.runtime.listener import Limits, Listener
+from raftalloc.runtime.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:

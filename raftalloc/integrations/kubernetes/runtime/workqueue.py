@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import RaftallocError
-from raftalloc.system import SystemClock
+from raftalloc.runtime.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:

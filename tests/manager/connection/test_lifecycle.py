@@ -14,8 +14,8 @@ from raftalloc import InvalidRequest, ResourceManager, ResourceRequest, SyncReso
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.client import Client
 from raftalloc.config.user import load_allocator_records
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
-from raftalloc.system import SystemClock
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 

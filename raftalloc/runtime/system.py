@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import UNSYNCED_BYTES_MAX, TcpState
+from raftalloc.runtime.ports import UNSYNCED_BYTES_MAX, TcpState
 from raftalloc.security.names import is_ip_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.ports import StreamHandler
+    from raftalloc.runtime.ports import StreamHandler
 
     _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -59,7 +59,7 @@ CHILD_STOP_SECONDS: Final = 10.0
 _FRAME_HEADER: Final = struct.Struct(">I")
 _ZERO_FILL_BYTES: Final = 1 << 20
 _CHILD_BUFFER_BYTES: Final = 1 << 20
-_PACKAGE_ROOT: Final = str(Path(__file__).resolve().parent.parent)
+_PACKAGE_ROOT: Final = str(Path(__file__).resolve().parents[2])
 _running_children: Final[dict[int, subprocess.Popen[Any]]] = {}
 
 

@@ -16,8 +16,7 @@ import pytest
 import uvloop
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.storage.key_pipe import KeyedSpawner
-from raftalloc.system import (
+from raftalloc.runtime.system import (
     SystemClock,
     SystemDisk,
     SystemNet,
@@ -25,11 +24,12 @@ from raftalloc.system import (
     SystemSpawn,
     explain_bind_failure,
 )
+from raftalloc.storage.key_pipe import KeyedSpawner
 from tools.support.waiting import until
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Stream
-    from raftalloc.system import SystemChild
+    from raftalloc.runtime.ports import Stream
+    from raftalloc.runtime.system import SystemChild
 
 DISK = SystemDisk()
 
@@ -62,7 +62,7 @@ def test_free_space_check_leaves_no_file(tmp_path):
 def test_lock_excludes_other_processes_until_its_holder_exits(tmp_path):
     path = str(tmp_path / "lock")
     program = (
-        "import sys, time; from raftalloc.system import SystemDisk;"
+        "import sys, time; from raftalloc.runtime.system import SystemDisk;"
         "release = SystemDisk().lock(sys.argv[1]); print('held', flush=True); time.sleep(60)"
     )
     with subprocess.Popen([sys.executable, "-c", program, path], stdout=subprocess.PIPE) as other:

@@ -8,10 +8,10 @@ import pytest
 from raftalloc import Client, NoLeader, ResourceManager, ResourceRequest
 from raftalloc.api.v1.events_pb2 import WatchRequest
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.runtime.system import SystemClock
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.replica import open_replica
-from raftalloc.system import SystemClock
 from tests.server.support.cluster import cluster_config
 from tools.support.waiting import until
 

@@ -5,7 +5,7 @@ from dataclasses import FrozenInstanceError, astuple, dataclass, field, replace
 
 import pytest
 
-from raftalloc.frozen import fast_init
+from raftalloc.base.frozen import fast_init
 
 
 @fast_init

@@ -11,13 +11,13 @@ from contextlib import suppress
 import pytest
 
 from raftalloc.core.state.root import State
-from raftalloc.memory import evict_library_pages, gc_paused, keep_freed_memory, refreeze_gc
+from raftalloc.runtime.memory import evict_library_pages, gc_paused, keep_freed_memory, refreeze_gc
 from tools.bench.profiling.machine import resident_mb
 
 PROGRAM = """
 import sys
 import llvmlite.binding
-from raftalloc.memory import evict_library_pages
+from raftalloc.runtime.memory import evict_library_pages
 from tools.bench.profiling.machine import resident_mb
 import os
 before = resident_mb(os.getpid())
@@ -70,7 +70,7 @@ def test_refreeze_collects_a_replaced_state():
 PACED_PROGRAM = """
 import gc, sys
 from collections import deque
-from raftalloc.memory import pace_garbage_collection
+from raftalloc.runtime.memory import pace_garbage_collection
 
 heap_growth = pace_garbage_collection(int(sys.argv[1]))
 recent, peak = deque(maxlen=50_000), 0

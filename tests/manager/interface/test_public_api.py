@@ -215,7 +215,7 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
 @pytest.mark.parametrize("number", range(6))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
-    page = (Path(__file__).parents[2] / "docs/guides/python.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert len(examples) == 6
     monkeypatch.chdir(tmp_path)

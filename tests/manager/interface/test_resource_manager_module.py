@@ -26,7 +26,7 @@ def session(tmp_path, monkeypatch, run):
     """Run a scenario on a manager that is not initialized."""
     monkeypatch.chdir(tmp_path)
     Path("config").mkdir()
-    shutil.copy(Path(__file__).parents[2] / f"{CONFIG}.example", CONFIG)
+    shutil.copy(Path(__file__).parents[3] / f"{CONFIG}.example", CONFIG)
 
     async def use(scenario, manager):
         try:

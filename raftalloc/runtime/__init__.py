@@ -1,0 +1,1 @@
+"""The interfaces to the operating system, their implementations, and process-wide tuning."""
