@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import NodeAgent
+from raftalloc.agent.offer import offering
 from raftalloc.agent.registration import build_report, merge_locally
 from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
@@ -56,7 +57,8 @@ class AgentRunner:
         stopped = asyncio.Event()
         for signum in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
-        await agent.start()
+        async with offering(client):
+            await agent.start()
         tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(stopped.wait())]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         await agent.stop()

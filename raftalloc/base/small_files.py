@@ -1,9 +1,10 @@
-"""Read whole files that should be small, so that a wrong path such as /dev/zero fails at once."""
+"""Read and replace small files. Reads are bounded, so that a wrong path such as /dev/zero fails at once."""
 
 from __future__ import annotations
 
 import errno
 import json
+import os
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -27,3 +28,21 @@ def read_small_json(path: Path) -> Any:
         return json.loads(read_small(path))
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
+
+def replace_file(path: Path, content: bytes, *, mode: int = 0o666) -> None:
+    """Write a file atomically and durably."""
+    temporary = path.with_name(f".{os.urandom(8).hex()}")
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

@@ -19,7 +19,6 @@ import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.arguments import seconds_parser
-from raftalloc.cli.discovery import Source, find_endpoints
 from raftalloc.cli.option_groups import (
     command_parameters,
     group_arguments,
@@ -29,8 +28,16 @@ from raftalloc.cli.option_groups import (
 )
 from raftalloc.cli.output import Exit
 from raftalloc.client.client import Client
-from raftalloc.config import find_client_tls, load_config
-from raftalloc.errors import ConfigError, InvalidRequest, RaftallocError, Rejected
+from raftalloc.config import clusters, discovery
+from raftalloc.config.discovery import FoundCluster, Source
+from raftalloc.errors import (
+    ConfigError,
+    InvalidRequest,
+    Overloaded,
+    RaftallocError,
+    Rejected,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -56,7 +63,7 @@ Endpoint = Annotated[
         metavar="HOST:PORT",
         envvar="RAFTALLOC_ENDPOINTS",
         help="Replica address; repeat or separate with commas. Default: the cluster in ./local "
-        "(here or in a parent directory), the saved connection, your only running cluster, "
+        "(here or in a parent directory), the saved connection, your only started cluster, "
         "or 127.0.0.1:7001-7003.",
         rich_help_panel=_PANEL,
     ),
@@ -109,16 +116,20 @@ class Connection:
 
     def tls(self) -> TlsFiles | None:
         """Return the client's TLS files, or None for plaintext."""
-        if self.config:
-            return self.config.tls_files("client")
-        candidates = self.source.candidates
-        # A TLS variable shows that the caller means the cluster on the default ports.
-        if candidates and not any(name.startswith("RAFTALLOC_TLS_") for name in os.environ):
-            raise ConfigError(
-                f"you are running several clusters, in {', '.join(candidates)}; "
-                "choose one with --config or --endpoint, or run the command beside its directory"
-            )
-        return find_client_tls(self.endpoints)
+        return FoundCluster(self.endpoints, self.source, self.config).tls()
+
+    def outage_remedy(self) -> str:
+        """Return the way to bring back a stopped cluster, or "" if none is known."""
+        if cluster := clusters.find_known_cluster(self.endpoints):
+            return cluster.outage_remedy()
+        if self.source.kind != "default":
+            return ""
+        for directory in (clusters.find_local_directory(), *clusters.recorded_directories()):
+            if os.path.exists(directory / "data"):
+                return (
+                    f"restart the cluster that you stopped with `{clusters.up_command(directory)}`"
+                )
+        return "create a cluster with `raftalloc up --detach --register`, or set --endpoint"
 
     def has_credentials(self) -> bool:
         """Return whether the caller may be a tenant. Without credentials, it is the principal `local`."""
@@ -205,10 +216,16 @@ def _with_connection(
     ) -> None:
         as_json |= _is_json(output_format)
         with exit_on_error(as_json=as_json, command=run):
-            config = _load_cluster(cluster_config) if cluster_config else None
-            endpoints, source = find_endpoints(endpoint, config)
-            connection = Connection(endpoints, timeout, as_json, stale, config, source)
-            command(connection, **group_arguments(parameters, values))
+            found = find_cluster(cluster_config, endpoint)
+            connection = Connection(
+                found.endpoints, timeout, as_json, stale, found.config, found.source
+            )
+            try:
+                command(connection, **group_arguments(parameters, values))
+            except Unavailable as error:
+                if not (isinstance(error, Overloaded) or hasattr(error, "remedy")):
+                    vars(error)["remedy"] = connection.outage_remedy()
+                raise
             if stale:
                 output.print_line("stale read: recent changes may be missing", error=True)
 
@@ -223,18 +240,20 @@ def _with_connection(
     return with_flat_signature(run, command, parameters, common)
 
 
-def _load_cluster(path: Path) -> Config:
-    """Load a cluster's file. For one without replicas, load the running cluster that includes it."""
-    try:
-        return load_config(path)
-    except ConfigError:
-        from raftalloc.agent.allocators import (
-            find_cluster_of,
-        )  # Deferred: psutil is slow to import.
-
-        if running := find_cluster_of(path):
-            return load_config(running)
-        raise
+def find_cluster(config_path: Path | None, endpoints: Sequence[str] | None) -> FoundCluster:
+    """Resolve --config and --endpoint. Unlike a manager, a command has no embedded mode."""
+    found = discovery.find_cluster(
+        config_path, discovery.split_endpoints(*endpoints) if endpoints else None
+    )
+    if found is None and config_path is not None:
+        directory = discovery.find_directory_of(config_path)
+        command = (
+            clusters.up_command(directory) if directory else clusters.create_command(config_path)
+        )
+        raise ConfigError(
+            f"{config_path}: lists no replicas, and no cluster is started from it; run `{command}`"
+        )
+    return found or discovery.DEFAULT_CLUSTER
 
 
 def local_command(command: Callable[..., None]) -> Callable[..., None]:

@@ -3,7 +3,7 @@
 A cluster's directory contains:
 
     group.toml    generated configuration, unless the user supplied one
-    run.json      configuration path and the process of each replica
+    run.json      configuration path and the process of each replica, until `down`
     config-path   path of the user's configuration, for a later plain `up`
     logs/n1.log   output of each replica
     data/n1/      replica data, with a generated configuration
@@ -28,15 +28,17 @@ import signal
 import socket
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.base.small_files import read_small_json
+from raftalloc.base.small_files import read_small_json, replace_file
+from raftalloc.base.sockets import is_port_free
 from raftalloc.client.rpc.transport import GrpcTransport
-from raftalloc.config import load_config, load_connection
-from raftalloc.config.user import AllocatorRecord
+from raftalloc.config import embedded_config, load_config, load_connection
+from raftalloc.config.clusters import GENERATED_CONFIG, LOCAL_DIRECTORY, RUN_FILE
+from raftalloc.config.user import ClusterRecord
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.security.expiry import system_time_s
 
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.security.files import TlsFiles
 
-DEFAULT_DIRECTORY: Final = "local"
+DEFAULT_DIRECTORY: Final = LOCAL_DIRECTORY
 FIRST_PORTS: Final = {"grpc": 7001, "raft": 7101, "http": 7201}
 START_SECONDS: Final = 60.0
 """Startup timeout. A replica may have to replay a long log."""
@@ -100,7 +102,7 @@ class LocalCluster:
         further settings.
         """
         _create_ignored_directory(directory)
-        path = directory / "group.toml"
+        path = directory / GENERATED_CONFIG
         header = f"include = {json.dumps(str(include), ensure_ascii=False)}\n" if include else ""
         path.write_text(
             header
@@ -115,10 +117,13 @@ class LocalCluster:
         return cls(directory, load_config(path))
 
     @classmethod
-    def find(cls, directory: Path) -> Self | None:
-        """Return the cluster that was started from `directory`, or None."""
+    def find(cls, directory: Path, *, needs_config: bool = True) -> Self | None:
+        """Return the cluster that was started from `directory`, or None.
+
+        Without `needs_config`, one whose configuration is unreadable is returned too, and can be stopped.
+        """
         try:
-            record = read_small_json(directory / "run.json")
+            record = read_small_json(directory / RUN_FILE)
             config = record["config"]
             processes = {
                 name: Process(int(row["pid"]), int(row["started_ticks"]))
@@ -127,16 +132,21 @@ class LocalCluster:
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError) as error:
-            path = directory / "run.json"
+            path = directory / RUN_FILE
             raise DataDirectoryError(
                 f"{path} is damaged ({error}); remove it if none of its replicas are running"
             ) from error
-        return cls(directory, load_connection(config), processes)
+        try:
+            return cls(directory, load_connection(config), processes)
+        except ConfigError:
+            if needs_config:
+                raise
+            return cls(directory, replace(embedded_config(directory, {}), path=config), processes)
 
     @classmethod
     def find_stopped(cls, directory: Path) -> Self | None:
         """Return the cluster that `directory` holds, ready to be started, or None."""
-        path = directory / "group.toml"
+        path = directory / GENERATED_CONFIG
         if path.exists():
             return cls.from_config(directory, path)
         if not (directory / _CONFIG_PATH).exists():
@@ -176,7 +186,11 @@ class LocalCluster:
 
     def running(self) -> list[str]:
         """Return the IDs of the running replicas."""
-        return [replica_id for replica_id in self.replica_ids if self.alive(replica_id)]
+        return list(filter(self.alive, self.replica_ids or self._processes))
+
+    def has_crashed(self) -> bool:
+        """Return whether a replica that this process started has exited with an error or a signal."""
+        return any(not each.alive() and each.exit_code for each in self._processes.values())
 
     def pid(self, replica_id: str) -> int:
         """Return the replica's last PID, even if it has exited, or 0 if it never started."""
@@ -225,12 +239,15 @@ class LocalCluster:
         self._write_run_file()
         return to_start
 
-    def record_for_user(self) -> None:
-        """Let the user's commands find the started cluster from any directory, and restart it."""
+    def record_for_user(self) -> bool:
+        """Let the user find and restart the cluster from any directory. Return whether that worked."""
         if not self.is_generated:
-            (self.directory / _CONFIG_PATH).write_bytes(bytes(Path(self.config.path).resolve()))
-        processes = tuple((each.pid, each.started_ticks) for each in self._processes.values())
-        AllocatorRecord("cluster", str(self.directory.resolve()), processes).save()
+            replace_file(self.directory / _CONFIG_PATH, bytes(Path(self.config.path).resolve()))
+        return ClusterRecord(str(self.directory.resolve())).save()
+
+    def forget(self) -> None:
+        """Stop clients from finding the cluster."""
+        (self.directory / RUN_FILE).unlink(missing_ok=True)
 
     def signal(self, replica_id: str, signum: signal.Signals) -> bool:
         """Signal a replica. Return False if it was not running."""
@@ -243,6 +260,12 @@ class LocalCluster:
         await self.wait_exited(replica_id)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> list[str]:
+        """Stop the replicas and forget the cluster. Return the IDs killed."""
+        killed = await self.stop_replicas(seconds)
+        self.forget()
+        return killed
+
+    async def stop_replicas(self, seconds: float = STOP_SECONDS) -> list[str]:
         """Send SIGTERM to all replicas, then SIGKILL after `seconds`. Return the IDs killed."""
         await self.close()
         running = self.running()
@@ -251,7 +274,6 @@ class LocalCluster:
         remaining = await self.wait_exited(*running, seconds=seconds) if running else []
         for replica_id in remaining:
             await self.kill(replica_id)
-        (self.directory / "run.json").unlink(missing_ok=True)
         return remaining
 
     async def close(self) -> None:
@@ -369,7 +391,7 @@ class LocalCluster:
     @property
     def is_generated(self) -> bool:
         """Whether the configuration was written by `create`, and not by the user."""
-        return Path(self.config.path).resolve() == (self.directory / "group.toml").resolve()
+        return Path(self.config.path).resolve() == (self.directory / GENERATED_CONFIG).resolve()
 
     @property
     def is_fresh(self) -> bool:
@@ -394,9 +416,7 @@ class LocalCluster:
             for name, p in self._processes.items()
         }
         record = {"config": str(Path(self.config.path).resolve()), "replicas": replicas}
-        temporary = self.directory / "run.json.new"
-        temporary.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
-        temporary.replace(self.directory / "run.json")
+        replace_file(self.directory / RUN_FILE, f"{json.dumps(record, indent=2)}\n".encode())
 
 
 def member_ids(response: admin_pb2.StatusResponse) -> set[str]:
@@ -561,16 +581,3 @@ def _reserve_port(port: int) -> bool:
 def _release_ports() -> None:
     while _reserved_ports:
         _reserved_ports.popitem()[1].close()
-
-
-def is_port_free(host: str, port: int) -> bool:
-    """Return whether a server could listen on the address."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # Like a server, ignore reservations and connections in TIME_WAIT.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-    return True

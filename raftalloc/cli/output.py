@@ -88,8 +88,7 @@ _DEFAULT_REMEDIES: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
     (Overloaded, "nothing was changed; try again once the cause above has passed or been fixed"),
     (
         Unavailable,
-        "check the cluster with `raftalloc status`, start one with `raftalloc up`, "
-        "set --endpoint, or increase --timeout",
+        "check the cluster with `raftalloc status`, set --endpoint, or increase --timeout",
     ),
     (
         OutcomeUnknown,

@@ -15,13 +15,23 @@ T = TypeVar("T")
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
+class Shutdown(asyncio.Event):
+    """An event that remembers the signal that set it."""
+
+    signum: signal.Signals | None = None
+
+    def set_by(self, signum: signal.Signals) -> None:
+        self.signum = signum
+        self.set()
+
+
 @contextmanager
-def shutdown_event() -> Iterator[asyncio.Event]:
+def shutdown_event() -> Iterator[Shutdown]:
     """Yield an event that is set on SIGINT or SIGTERM."""
-    shutdown = asyncio.Event()
+    shutdown = Shutdown()
     loop = asyncio.get_running_loop()
     for signum in SIGNALS:
-        loop.add_signal_handler(signum, shutdown.set)
+        loop.add_signal_handler(signum, shutdown.set_by, signum)
     try:
         yield shutdown
     finally:

@@ -43,7 +43,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from types import TracebackType
     from typing import Self
 
@@ -213,6 +213,11 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
         session_id for owner in owners for session_id in owner._caller.sessions.take_closable()
     ]
     await through._caller.close_sessions(session_ids)
+
+
+def explain_outages(client: Client, find_remedy: Callable[[], str]) -> None:
+    """Add a remedy to the error of each call that cannot reach the cluster."""
+    client._caller.find_outage_remedy = find_remedy
 
 
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:

@@ -1,8 +1,8 @@
-"""The user's saved connection and running allocators, in `$XDG_CONFIG_HOME/raftalloc`.
+"""The user's saved connection and clusters, in `$XDG_CONFIG_HOME/raftalloc`.
 
     connection.json     the endpoints that `raftalloc connect` saved
     credentials/ID/     its ca.pem, client.pem and client-key.pem
-    running/ID.json     one record for each `up` cluster and embedded replica
+    hosts/HOST/         a record of each directory in which `up` has run, and machine.lock
 
 Only the owner can read these. Each file is replaced atomically, and connection.json last.
 """
@@ -13,14 +13,14 @@ import hashlib
 import json
 import os
 import shutil
-import tempfile
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
-from raftalloc.base.small_files import read_small_json
+from raftalloc.base.small_files import read_small_json, replace_file
 from raftalloc.errors import ConfigError
+from raftalloc.security.expiry import system_time_s
 from raftalloc.security.files import Pem, TlsFiles
 
 _DAMAGED: Final = (ValueError, KeyError, TypeError)
@@ -52,6 +52,12 @@ class SavedConnection:
     @property
     def tls(self) -> TlsFiles:
         return TlsFiles.of_client(self.directory)
+
+    def outage_remedy(self) -> str:
+        return (
+            "if the cluster that you joined is stopped, ask its owner to restart it: "
+            "`raftalloc status` shows the owner the command"
+        )
 
 
 def load_saved_connection() -> SavedConnection | None:
@@ -114,57 +120,55 @@ def write_credentials(directory: Path, pem: Pem) -> TlsFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class AllocatorRecord:
-    """An allocator that the user started on this host. It may have died since.
+class ClusterRecord:
+    """A directory in which the user has run `up`. Its run file tells whether the cluster is still started.
 
     Attributes:
-        directory: The absolute path of a cluster's directory, or of an embedded replica's data.
-        processes: The PID and start time of each of its processes.
+        leases_end_s: After `down`, the time until which the cluster's work may still use this machine.
     """
 
-    kind: Literal["cluster", "embedded"]
     directory: str
-    processes: tuple[tuple[int, int], ...]
+    leases_end_s: int = 0
 
-    def save(self) -> None:
-        """Record the allocator if possible. It must also run without a writable home."""
-        with suppress(OSError):
+    def save(self) -> bool:
+        """Return whether the record was written. A cluster must also run without a writable home."""
+        try:
             _write_private(self._path(), json.dumps(asdict(self)).encode())
-
-    def has_processes(self) -> bool:
-        """Return whether any of the PIDs is in use. `agent.allocators` also compares start times."""
-        for pid, _ in self.processes:
-            with suppress(OSError, OverflowError):
-                os.kill(pid, 0)
-                return True
-        return False
-
-    def delete(self) -> None:
-        with suppress(OSError):
-            self._path().unlink()
+            for record in load_cluster_records():
+                if not os.path.exists(record.directory) and record.leases_end_s < system_time_s():
+                    record._path().unlink(missing_ok=True)
+        except OSError:
+            return False
+        return True
 
     def _path(self) -> Path:
-        return user_directory() / "running" / f"{_host_prefix()}-{_digest(self.directory)}.json"
+        return host_directory() / f"{_digest(self.directory)}.json"
 
 
-def load_allocator_records() -> list[AllocatorRecord]:
-    """Return this host's records, newest first."""
-    found = []
+def load_cluster_records() -> list[ClusterRecord]:
+    """Return this host's records, latest first."""
+    paths: list[Path] = []
     with suppress(OSError):
-        for path in (user_directory() / "running").glob(f"{_host_prefix()}-*.json"):
-            with suppress(OSError, *_DAMAGED):
-                stats = path.stat()
-                values = read_small_json(path)
-                processes = tuple((int(pid), int(ticks)) for pid, ticks in values["processes"])
-                record = AllocatorRecord(values["kind"], str(values["directory"]), processes)
-                if stats.st_uid == os.geteuid():
-                    found.append((stats.st_mtime_ns, record))
-    return [record for _, record in sorted(found, key=lambda each: -each[0])]
+        # A cluster that a release before 0.6.0 started is recorded in running/.
+        paths += user_directory().glob(f"running/{_digest(os.uname().nodename)}-*.json")
+        paths += host_directory().glob("*.json")
+    found = {}
+    for path in paths:
+        with suppress(OSError, *_DAMAGED):
+            stats = path.stat()
+            values = read_small_json(path)
+            record = ClusterRecord(str(values["directory"]), int(values.get("leases_end_s", 0)))
+            if stats.st_uid == os.geteuid():
+                found[record.directory] = stats.st_mtime_ns, record
+    return [record for _, record in sorted(found.values(), key=lambda each: -each[0])]
 
 
-def _host_prefix() -> str:
-    """Keep the records of machines that share a home directory apart."""
-    return _digest(os.uname().nodename)
+def host_directory() -> Path:
+    """Keep the files of machines that share a home directory apart, even if one is renamed."""
+    machine_id = ""
+    with suppress(OSError, ValueError):
+        machine_id = Path("/etc/machine-id").read_text(encoding="ascii").strip()
+    return user_directory() / "hosts" / _digest(machine_id or os.uname().nodename)
 
 
 def _digest(*parts: str) -> str:
@@ -175,12 +179,4 @@ def _write_private(path: Path, content: bytes) -> None:
     for directory in reversed(path.parents):
         if not directory.exists():
             directory.mkdir(mode=0o700, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)
+    replace_file(path, content, mode=0o600)

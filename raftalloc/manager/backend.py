@@ -6,29 +6,33 @@ renewing leases while the application's loop is blocked. Opening and closing blo
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+import logging
 import os
+import shlex
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from raftalloc.agent.allocators import find_cluster_of
+from raftalloc.agent.offer import claim_machine
 from raftalloc.base.installation import require_complete
-from raftalloc.client.client import Client
+from raftalloc.client.client import Client, explain_outages
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
-from raftalloc.config import find_client_tls, load_config, load_connection
-from raftalloc.config.clients import ENDPOINTS_VARIABLE
+from raftalloc.config import clusters, discovery, load_config
 from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
-from raftalloc.config.user import load_saved_connection
 from raftalloc.errors import DataDirectoryError, InvalidRequest
-from raftalloc.manager.machine_claim import MachineClaim, up_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftalloc.agent.machine_lock import MachineLock
     from raftalloc.security.files import TlsFiles
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,30 +48,19 @@ class Target:
 
 def find_cluster(target: Target) -> Target | None:
     """Resolve a target to a cluster's endpoints and credentials. Return None for an embedded one."""
-    if target.config_path is not None:
-        config = load_config(target.config_path, embedded=True)
-        if not config.replicas:
-            running = target.data_dir is None and find_cluster_of(target.config_path)
-            if not running:
-                return None
-            config = load_connection(running)
-        if target.data_dir is not None:
-            problem = f"is for an embedded replica, but {config.path} lists replicas"
-            raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
-        tls = target.tls or config.tls_files("client")
-        return Target(None, config.endpoints(), None, tls, target.token)
     if target.data_dir is not None:
+        if target.config_path and load_config(target.config_path, embedded=True).replicas:
+            problem = f"is for an embedded replica, but {target.config_path} lists replicas"
+            raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
         return None
-    endpoints = target.endpoints
-    if endpoints is None:
-        endpoints = os.environ.get(ENDPOINTS_VARIABLE, "").replace(",", " ").split() or None
-    if endpoints is None:
-        # A program with embedded data keeps it, whichever cluster its user joins later.
-        saved = None if _has_embedded_data() else load_saved_connection()
-        if saved is None:
-            return None
-        endpoints = saved.endpoints
-    return Target(None, endpoints, None, target.tls or find_client_tls(endpoints), target.token)
+    found = discovery.find_cluster(
+        target.config_path, target.endpoints, has_embedded_data=_has_embedded_data()
+    )
+    if found is None:
+        return None
+    # Explicit endpoints stay as they were given, for the client to validate.
+    endpoints = target.endpoints or found.endpoints
+    return Target(None, endpoints, None, target.tls or found.tls(), target.token)
 
 
 def _has_embedded_data() -> bool:
@@ -85,6 +78,8 @@ def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     )
     if target.config_path is not None:
         config = load_config(target.config_path, embedded=True)
+        if target.data_dir is None:
+            _warn_of_stopped_cluster(config.path)
         directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
         return _open_embedded(target, directory, config)
     if target.data_dir is not None:
@@ -95,13 +90,23 @@ def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     return _open_embedded(target, default_data_directory())
 
 
+def _warn_of_stopped_cluster(config_path: str) -> None:
+    if directory := discovery.find_directory_of(config_path):
+        _log.warning(
+            "the cluster of %s is down, so this manager uses an embedded allocator without that "
+            "cluster's allocations and usage; to use the cluster, run `%s`",
+            config_path,
+            clusters.up_command(directory),
+        )
+
+
 def _open_embedded(
     target: Target, directory: str | Path, config: Config | None = None
 ) -> EmbeddedBackend:
     if target.token:
         raise InvalidRequest("token", "is for a cluster", "pass endpoints as well, or omit it")
     try:
-        backend = EmbeddedBackend.share(directory, config)
+        return EmbeddedBackend.share(directory, config)
     except DataDirectoryError as error:
         if config is None or not isinstance(error.__cause__, BlockingIOError):
             raise
@@ -109,11 +114,8 @@ def _open_embedded(
         change = "" if target.data_dir is None else " without data_dir"
         raise DataDirectoryError(
             f"{str(error).rpartition('; ')[0]}; to share one allocator between processes, stop that "
-            f"one, run `{up_command(config.path)}`, and start the programs again{change}"
+            f"one, run `{clusters.create_command(config.path)}`, and start the programs again{change}"
         ) from error.__cause__
-    if target.data_dir is None:  # An explicit directory is private on purpose, as in a test.
-        backend.machine_claim.make()
-    return backend
 
 
 class ClusterBackend:
@@ -122,13 +124,17 @@ class ClusterBackend:
     def __init__(self, cluster: Target) -> None:
         FORK_GUARD.check()
         self.cluster = cluster
+        self._known = clusters.find_known_cluster(cluster.endpoints or ())
         self.thread = LoopThread()
 
     def create_client(self, timeout: float) -> Client:
         cluster = self.cluster
-        return Client(
+        client = Client(
             cluster.endpoints or (), tls=cluster.tls, timeout=timeout, token=cluster.token
         )
+        if self._known:
+            explain_outages(client, self._known.outage_remedy)
+        return client
 
     def close(self) -> None:
         self.thread.stop()
@@ -163,7 +169,9 @@ class EmbeddedBackend:
 
         self._directory = directory
         self._users = 0
-        self.machine_claim = MachineClaim(directory, config.path if config else "")
+        self._config_path = config.path if config else ""
+        self._machine_lock: MachineLock | None = None
+        self._claiming = asyncio.Lock()
         self.thread = LoopThread()
         try:
             self._replica = self.thread.block_on(
@@ -179,14 +187,34 @@ class EmbeddedBackend:
         transport = direct if self.thread.is_current else ThreadedTransport(direct, self.thread)
         return Client(transport=transport, timeout=timeout)
 
+    async def claim_machine(self) -> None:
+        """Become this machine's only allocator until `close`. Run this on `thread`."""
+        async with self._claiming:
+            if self._machine_lock is None:
+                self._machine_lock = await claim_machine(sharing_remedy=self._sharing_remedy())
+                self._machine_lock.set_holder(self._directory)
+
+    def _sharing_remedy(self) -> str:
+        if self._config_path:
+            file = shlex.quote(os.path.abspath(self._config_path))
+            return (
+                f"to use that cluster, give it your settings with `raftalloc apply --all -f {file}` "
+                "and create the manager with its endpoints or its own config_path"
+            )
+        backups = (f"{self._directory}.old{number or ''}" for number in itertools.count())
+        backup = next(path for path in backups if not os.path.exists(path))
+        command = shlex.join(["mv", str(self._directory), backup])
+        return f"to use that cluster, set this program's embedded data aside with `{command}`"
+
     def close(self) -> None:
         with self._lock:
             self._users -= 1
             if self._users:
                 return
             del self._open[os.getpid(), self._directory]
-            self.machine_claim.withdraw()
             try:
                 self.thread.block_on(self._replica.close())
             finally:
                 self.thread.stop()
+                if self._machine_lock:
+                    self._machine_lock.close()

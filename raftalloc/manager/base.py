@@ -48,16 +48,17 @@ class ManagerBase(AsyncOnly):
     ) -> None:
         """Configure the manager. Nothing is opened until its first use.
 
-        Without `config_path`, `endpoints` or `data_dir`, the manager uses the cluster in
-        `RAFTALLOC_ENDPOINTS`, or else the one that `raftalloc connect` saved. Without either, it runs
-        a durable replica in this process. Existing embedded data wins over a saved connection.
+        Without `config_path`, `endpoints` or `data_dir`, the manager finds your cluster as commands
+        do. If there is none, it runs a durable replica in this process, and from then on keeps that
+        data unless `RAFTALLOC_ENDPOINTS` is set.
 
         Args:
             config_path: A TOML or YAML file. The manager connects to the replicas that it lists, or
-                to the running cluster that was started from it. Otherwise, or with `data_dir`, it
+                to the cluster that was started from it. Otherwise, or with `data_dir`, it
                 runs an embedded replica with the file's settings.
             endpoints: Replica addresses, as "host:port".
-            data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
+            data_dir: Data directory of a private embedded replica, which ignores your other
+                allocators. Without it, embedded data goes to ./raftalloc-data/local.
             tls: Client certificate files, or the directory containing them. Defaults to those of
                 the configuration file, the `RAFTALLOC_TLS_*` variables, or the user's own files
                 for the cluster.

@@ -10,6 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from raftalloc.agent.node import NodeAgent
+from raftalloc.agent.offer import is_offered_by, offering
 from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions
@@ -25,6 +26,7 @@ class Connection:
 
     def __init__(self, target: Target, timeout: float) -> None:
         self._timeout = timeout
+        self._is_private = target.data_dir is not None
         self._backend = open_backend(target)
         self._sessions: dict[asyncio.AbstractEventLoop, Session] = {}
         self._agent: NodeAgent | None = None
@@ -76,10 +78,8 @@ class Connection:
                     sample_utilization=UtilizationMeter().sample,
                     source=fleet_pb2.NodeMerge.SOURCE_PROGRAM,
                 )
-                await agent.start()
+                await self._offer_machine(agent)
                 self._agent = agent
-                if isinstance(self._backend, EmbeddedBackend):
-                    self._backend.machine_claim.make()
             return self._agent.node_id
 
     async def stop_agent(self) -> None:
@@ -105,7 +105,21 @@ class Connection:
         finally:
             self._backend.close()
 
+    async def _offer_machine(self, agent: NodeAgent) -> None:
+        if isinstance(self._backend, ClusterBackend):
+            async with offering(self.background.client):
+                await agent.start()
+        else:
+            if not self._is_private:
+                await self._backend.claim_machine()
+            await agent.start()
+
     async def _open_background(self) -> Session:
+        if isinstance(self._backend, EmbeddedBackend) and not self._is_private:
+            # A node from an earlier run can be granted before the program starts tracking.
+            async with self._backend.create_client(self._timeout) as client:
+                if await is_offered_by(client):
+                    await self._backend.claim_machine()
         client = self._backend.create_client(self._timeout)
         return Session(client, timeout=self._timeout, thread=self.thread)
 

@@ -2,22 +2,17 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
-from raftalloc import ConfigError, SyncResourceManager
-from raftalloc.agent.host import process_start_ticks
-from raftalloc.cli.discovery import DEFAULT_ENDPOINTS, find_endpoints
-from raftalloc.cli.local_cluster import LocalCluster, Process
+from raftalloc import ConfigError, SyncResourceManager, Unavailable
+from raftalloc.cli import connection
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
-from raftalloc.config import find_client_tls
-from raftalloc.config.user import (
-    SavedConnection,
-    connection_path,
-    load_allocator_records,
-    save_connection,
-)
+from raftalloc.config import find_client_tls, user
+from raftalloc.config.user import SavedConnection, connection_path, save_connection
 from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.security.files import Pem
 
@@ -32,11 +27,16 @@ def _elsewhere(tmp_path, monkeypatch):
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
 
 
-def record_cluster(directory: Path, pid: int = 0) -> LocalCluster:
-    """Record a cluster as `up` does. This process stands in for its replica."""
-    config = LocalCluster.create(directory, replicas=1, any_ports=True).config
-    process = Process(pid or os.getpid(), process_start_ticks(os.getpid()))
-    cluster = LocalCluster(directory, config, {"n1": process})
+@pytest.fixture
+def settings():
+    path = Path("settings.yaml").absolute()
+    path.write_text("nodes: {box: {cpu: 4}}")
+    return path
+
+
+def record_cluster(directory: Path, **options) -> LocalCluster:
+    """Leave a cluster as `up` and a reboot do."""
+    cluster = LocalCluster.create(directory, replicas=1, any_ports=True, **options)
     cluster.ensure_certificates()
     cluster._write_run_file()
     cluster.record_for_user()
@@ -47,17 +47,26 @@ def save(connection: SavedConnection = SAVED) -> None:
     save_connection(connection, Pem(b"ca", b"certificate", b"key"))
 
 
+def found_by_all() -> list[str]:
+    """Return the endpoints on which a command and a manager agree."""
+    endpoints = connection.find_cluster(None, None).endpoints
+    assert find_cluster(NO_ARGUMENTS).endpoints == endpoints
+    return list(endpoints)
+
+
 def test_each_source_overrides_the_later_ones(tmp_path, monkeypatch):
-    assert find_endpoints()[1].kind == "default"
-    running = record_cluster(tmp_path / "a")
-    assert find_endpoints()[0] == tuple(running.endpoints)
+    assert connection.find_cluster(None, None).source.kind == "default"
+    assert find_cluster(NO_ARGUMENTS) is None
+    started = record_cluster(tmp_path / "a")
+    assert found_by_all() == started.endpoints
     save()
-    assert find_endpoints()[0] == SAVED.endpoints
+    assert found_by_all() == list(SAVED.endpoints)
     local = record_cluster(Path("local"))
-    assert find_endpoints()[0] == tuple(local.endpoints)
+    assert found_by_all() == local.endpoints
     monkeypatch.setenv("RAFTALLOC_ENDPOINTS", "a:1,b:2")
-    assert find_endpoints(["a:1,b:2"])[1].kind == "environment"
-    assert find_endpoints(["c:3"])[1].kind == "option"
+    assert found_by_all() == ["a:1", "b:2"]
+    assert connection.find_cluster(None, ["a:1,b:2"]).source.kind == "environment"
+    assert connection.find_cluster(None, ["c:3"]).source.kind == "option"
 
 
 def test_endpoints_find_the_certificates_of_their_own_cluster(tmp_path):
@@ -70,11 +79,98 @@ def test_endpoints_find_the_certificates_of_their_own_cluster(tmp_path):
     assert find_client_tls(["other.invalid:7001"]) is None
 
 
-def test_dead_cluster_is_ignored_and_forgotten(tmp_path):
-    cluster = record_cluster(tmp_path / "a", pid=1 << 30)
-    assert find_client_tls(cluster.endpoints) is None
-    assert find_endpoints()[0] == DEFAULT_ENDPOINTS
-    assert load_allocator_records() == []
+@pytest.mark.parametrize("words", [["status"], ["node", "list"], ["run", "cpu=1"]])
+def test_command_names_the_restart_of_a_stopped_cluster(tmp_path, raftalloc, words):
+    record_cluster(tmp_path / "a b")
+    job = ["--", "true"] if "run" in words else []
+    result = raftalloc(*words, "--timeout", "0.1", *job)
+    assert result.exit_code == Exit.UNAVAILABLE
+    assert (
+        f"is stopped; restart it with `raftalloc up --detach -d '{tmp_path}/a b'`" in result.output
+    )
+
+
+@pytest.mark.parametrize("config_path", [None, "settings.yaml"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda manager: manager.initialize(),
+        lambda manager: manager.start_resource_tracking(),
+        lambda manager: manager.acquire(cpu=1, agent_id="a"),
+        lambda manager: manager.acquire(gpu="10Gi", agent_id="a", local=True),
+    ],
+)
+def test_manager_names_the_restart_of_a_stopped_cluster(tmp_path, settings, config_path, call):
+    record_cluster(tmp_path / "a", include=settings)
+    manager = SyncResourceManager(config_path=config_path, timeout=0.1)
+    with pytest.raises(Unavailable, match=f"`raftalloc up --detach -d {tmp_path}/a`"):
+        call(manager)
+    manager.close()
+
+
+def test_invited_user_is_not_told_to_start_a_cluster(tmp_path, raftalloc):
+    cluster = record_cluster(tmp_path / "a")
+    cluster.forget()
+    files = cluster.tls
+    pem = Pem(*(Path(each).read_bytes() for each in (files.ca, files.certificate, files.key)))
+    save_connection(SavedConnection(tuple(cluster.endpoints), "alice"), pem)
+    printed = raftalloc("node", "list", "--timeout", "0.1").output
+    assert "ask its owner" in printed
+    assert "raftalloc up" not in printed
+
+
+def test_file_is_embedded_after_down_with_a_warning(tmp_path, settings, raftalloc, caplog):
+    record_cluster(tmp_path / "a", include=settings)
+    raftalloc("down", "-d", str(tmp_path / "a"))
+    with SyncResourceManager(config_path=settings) as manager:
+        assert manager.client.endpoints == ("in-process",)
+    assert f"raftalloc up --detach -d {tmp_path}/a" in caplog.text
+
+
+def test_deleted_cluster_is_forgotten(tmp_path):
+    record_cluster(tmp_path / "a")
+    shutil.rmtree(tmp_path / "a")
+    assert find_cluster(NO_ARGUMENTS) is None
+
+
+def test_cluster_without_its_settings_is_an_error_until_down(tmp_path, settings, raftalloc):
+    record_cluster(tmp_path / "a", include=settings)
+    settings.unlink()
+    with pytest.raises(ConfigError, match=f"raftalloc down -d {tmp_path}/a"):
+        find_cluster(NO_ARGUMENTS)
+    assert raftalloc("down", "-d", str(tmp_path / "a")).exit_code == Exit.OK
+    assert find_cluster(NO_ARGUMENTS) is None
+
+
+def test_cluster_that_an_earlier_release_started_is_found(tmp_path):
+    cluster = record_cluster(tmp_path / "a")
+    shutil.rmtree(user.host_directory())
+    path = user.user_directory() / f"running/{user._digest(os.uname().nodename)}-1.json"
+    path.parent.mkdir()
+    record = {"kind": "cluster", "directory": str(cluster.directory), "processes": [[1, 1]]}
+    path.write_text(json.dumps(record))
+    assert found_by_all() == cluster.endpoints
+
+
+@pytest.mark.parametrize("is_invited", [False, True])
+def test_up_leaves_the_ports_of_a_stopped_cluster_free(tmp_path, raftalloc, is_invited):
+    cluster = record_cluster(tmp_path / "a")
+    if is_invited:
+        cluster.forget()
+        save(SavedConnection(tuple(cluster.endpoints), "alice"))
+    Path("local").mkdir()
+    shutil.copy(cluster.config.path, "local")
+    result = raftalloc("up", "--detach")
+    assert "a new, empty cluster cannot start" in result.output
+    assert ("ask its owner" if is_invited else f"up --detach -d {tmp_path}/a") in result.output
+    assert not Path("local/data").exists()
+
+
+def test_up_refuses_the_file_of_a_running_embedded_replica(settings, raftalloc):
+    with SyncResourceManager(config_path=settings):
+        result = raftalloc("up", "--detach", "--any-ports", "--config", str(settings))
+    assert f"in use by pid {os.getpid()}" in result.output
+    assert not Path("local/data").exists()
 
 
 def test_several_running_clusters_are_named_instead_of_guessed(tmp_path, raftalloc):
@@ -83,28 +179,17 @@ def test_several_running_clusters_are_named_instead_of_guessed(tmp_path, raftall
     result = raftalloc("node", "list", "--json")
     assert result.exit_code == Exit.USAGE
     assert f"{tmp_path / 'a'}, {tmp_path / 'b'}" in json.loads(result.stdout)["error"]["message"]
+    with pytest.raises(ConfigError, match="several clusters"):
+        find_cluster(NO_ARGUMENTS)
 
 
-def test_manager_uses_a_saved_connection_but_not_a_running_cluster(tmp_path):
-    record_cluster(tmp_path / "a")
-    assert find_cluster(NO_ARGUMENTS) is None
-    save()
-    assert find_cluster(NO_ARGUMENTS) == Target(None, SAVED.endpoints, None, SAVED.tls)
-
-
-def test_manager_keeps_its_embedded_data_and_warns_on_a_joined_machine(caplog):
-    with SyncResourceManager():
-        assert not caplog.text
-    save(SavedConnection(SAVED.endpoints, "alice", node_id="gpu2"))
+def test_manager_keeps_its_embedded_data(tmp_path):
     with SyncResourceManager() as manager:
-        assert manager.client.endpoints == ("in-process",)
-    assert "the node gpu2" in caplog.text
-
-
-def test_embedded_manager_warns_about_a_cluster_in_another_directory(tmp_path, caplog):
-    cluster = record_cluster(tmp_path / "a")
-    with SyncResourceManager():
-        assert f"config_path={cluster.config.path!r}" in caplog.text
+        manager.register_node("box", {"cpu": 1})
+    record_cluster(tmp_path / "a")
+    save()
+    with SyncResourceManager() as manager:
+        assert manager.acquire(cpu=1, agent_id="a").node_id == "box"
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"endpoints": "a:1"}', '{"endpoints": []}'])
@@ -123,10 +208,11 @@ def test_commands_but_not_down_find_a_cluster_from_any_directory(tmp_path, rafta
     try:
         started = raftalloc("up", "-d", directory, "-n", "1", "--detach", "--any-ports")
         assert started.exit_code == Exit.OK, started.output
+        assert f"creating a new, empty cluster in {directory}" in started.output
         assert "--directory" in raftalloc("down").stdout
         status = json.loads(raftalloc("status", "--json").stdout)
     finally:
         raftalloc("down", "-d", directory)
     assert status["leader"] == "n1"
     assert status["connection"] == {"source": "running", "path": directory}
-    assert find_endpoints()[0] == DEFAULT_ENDPOINTS
+    assert find_cluster(NO_ARGUMENTS) is None

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli import discovery, output
+from raftalloc.cli import output
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
 from raftalloc.config import find_client_tls
+from raftalloc.config.discovery import find_cluster
 
 
 @pytest.mark.slow
@@ -118,10 +119,10 @@ def test_subdirectory_finds_only_the_users_own_cluster(tmp_path, monkeypatch):
     cluster._write_run_file()
     (tmp_path / "src/app").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "src/app")
-    assert discovery.find_endpoints()[0] == tuple(cluster.endpoints)
+    assert find_cluster().endpoints == tuple(cluster.endpoints)
     assert find_client_tls(cluster.endpoints, {}) == cluster.tls
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    assert discovery.find_endpoints()[0] == discovery.DEFAULT_ENDPOINTS
+    assert find_cluster() is None
 
 
 @pytest.mark.slow

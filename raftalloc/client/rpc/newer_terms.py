@@ -90,7 +90,8 @@ class TermsCheck:
                 status = await self._fetch_status(needed, seconds)
                 self._rules_version = max(self._rules_version, status.rules_version)
         except TimeoutError:
-            raise Unavailable("timed out before the request was sent") from None
+            message = self._caller.with_remedy("timed out before the request was sent")
+            raise Unavailable(message) from None
         # A lone replica that knows the term rejects it or, if it is embedded, raises its rules.
         is_only_replica = len(status.replicas) <= 1
         supported = status.rules_supported if is_only_replica else status.rules_version

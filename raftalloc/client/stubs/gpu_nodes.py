@@ -64,7 +64,8 @@ class GpuNodes:
                 if excludes_nodes and not await self._rules.has_rules(_NODE_ID_RULES, seconds):
                     return copy.copy(request)
         except TimeoutError:
-            raise Unavailable("timed out before the request was sent") from None
+            message = self._caller.with_remedy("timed out before the request was sent")
+            raise Unavailable(message) from None
         return resolved
 
     async def resolve_size(

@@ -1,19 +1,15 @@
 """First use, choosing a backend, several managers, forks and exits."""
 
 import asyncio
-import json
-import os
 import subprocess
 import sys
 import threading
-from pathlib import Path
 
 import pytest
 
 from raftalloc import InvalidRequest, ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.client import Client
-from raftalloc.config.user import load_allocator_records
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -69,32 +65,6 @@ def test_environment_selects_the_cluster_unless_an_argument_does(monkeypatch, fr
     manager.close()
     with SyncResourceManager(data_dir="data") as manager:
         assert manager.client.endpoints == ("in-process",)
-
-
-@pytest.mark.parametrize("is_running", [True, False])
-def test_warns_beside_a_running_local_cluster(caplog, is_running):
-    replicas = {"n1": {"pid": os.getpid() if is_running else 1 << 30}}
-    Path("local").mkdir()
-    Path("local/run.json").write_text(json.dumps({"config": "group.toml", "replicas": replicas}))
-    with SyncResourceManager():
-        assert ("private embedded allocator" in caplog.text) == is_running
-
-
-@pytest.mark.slow
-def test_warns_beside_an_embedded_program_in_another_directory(tmp_path):
-    program = "from raftalloc import *; SyncResourceManager().start_resource_tracking()"
-    (tmp_path / "other").mkdir()
-
-    def run_other() -> str:
-        command = [sys.executable, "-c", program]
-        return subprocess.run(
-            command, cwd="other", capture_output=True, text=True, check=True
-        ).stderr
-
-    with SyncResourceManager() as manager:
-        manager.start_resource_tracking()
-        assert f"another is running in {tmp_path / 'raftalloc-data/local'}" in run_other()
-    assert not load_allocator_records()
 
 
 def test_restart_ends_only_the_leases_that_lapsed_meanwhile(run):

@@ -137,6 +137,8 @@ def status(
         _print_status(statuses, summary)
         _print_default_role_warning(connection, statuses)
         output.print_line(f"connection: {source}")
+        if not summary.leader and (remedy := connection.outage_remedy()):
+            output.print_line(remedy, error=True)
         for problem in problems + warnings:
             output.print_line(f"warning: {problem.text}", note=problem.remedy, error=True)
     if summary.exit_code is not Exit.OK:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import signal
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,11 +12,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.live import Live
 
-from raftalloc.agent.allocators import running_allocators, running_clusters
 from raftalloc.agent.host import process_cpu_seconds
+from raftalloc.agent.offer import check_existing_offer, claim_machine, offering
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.base.installation import require_complete
 from raftalloc.cli import listen_host, output
+from raftalloc.cli.commands.cluster import lifecycle
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import (
@@ -28,8 +30,10 @@ from raftalloc.cli.local_cluster import (
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.config import load_config
-from raftalloc.config.clients import find_local_directory
+from raftalloc.config.clusters import find_local_directory, is_started, started_directories
+from raftalloc.config.discovery import find_cluster
 from raftalloc.config.document import Document
+from raftalloc.config.user import user_directory
 from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
 from raftalloc.security.names import is_loopback
 
@@ -111,6 +115,9 @@ def up(
     Restarts the cluster that the directory holds, if any, and shows its status
     until Ctrl-C stops it. With --detach, starts only the replicas that are not
     already running, so it is safe to repeat.
+
+    Your commands and Python programs use the cluster until `down` or Ctrl-C.
+    After a crash, a reboot or SIGTERM, they fail until you restart it.
     """
     require_complete("starting a cluster")
     if listen is not None:
@@ -125,7 +132,8 @@ def up(
         )
     if config is not None:
         _note_unapplied_settings(cluster, config)
-    _warn_of_embedded_replicas()
+    if not is_started(directory):
+        asyncio.run(_check_addition(cluster, register=register))
     asyncio.run(
         _run_detached(cluster, as_json=as_json, register=register)
         if detach
@@ -136,16 +144,19 @@ def up(
 @local_command
 def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
     """Stop the local cluster, keeping its data."""
-    cluster = LocalCluster.find(directory)
+    cluster = LocalCluster.find(directory, needs_config=False)
     running = cluster.running() if cluster else []
-    killed = asyncio.run(cluster.stop()) if cluster else []
+    killed = asyncio.run(lifecycle.take_down(cluster)) if cluster else []
     if as_json:
         output.show_json({"ended": running, "killed": killed})
     elif running:
         output.print_line(f"stopped {', '.join(running)}", note=_killed_note(killed))
+    elif cluster:
+        note = "commands and programs no longer use that cluster"
+        output.print_line(f"no replicas are running in {directory}", note=note)
     else:
         nearest = find_local_directory()
-        others = [str(nearest)] if nearest.is_absolute() else running_clusters()
+        others = [str(nearest)] if nearest.is_absolute() else list(map(str, started_directories()))
         note = f"to stop another cluster, add --directory {' or '.join(others)}" if others else ""
         output.print_line(f"no replicas are running in {directory}", note=note)
 
@@ -157,7 +168,7 @@ def _find_or_create_cluster(
     if config is not None and not load_config(config, embedded=True).replicas:
         _generate_with_settings(directory, config.resolve(), replicas, any_ports=any_ports)
         config = directory / "group.toml"
-    existing = LocalCluster.find(directory)
+    existing = LocalCluster.find(directory, needs_config=config is None)
     if existing is not None and existing.running():
         if config is not None and config.resolve() != Path(existing.config.path).resolve():
             raise GroupError(
@@ -217,15 +228,14 @@ def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
         output.print_line("the cluster keeps its set-up", note=note, error=True)
 
 
-def _warn_of_embedded_replicas() -> None:
-    for record in running_allocators():
-        if record.kind == "embedded":
-            output.print_line(
-                f"warning: process {record.processes[0][0]} runs a private allocator in "
-                f"{record.directory}, which can grant the same resources",
-                note="stop it, and start it again with this cluster's configuration",
-                error=True,
-            )
+async def _check_addition(cluster: LocalCluster, *, register: bool) -> None:
+    """Check a cluster that is new or was taken down against the user's other allocators."""
+    is_new = not _has_data(cluster)
+    lifecycle.check_ports_unclaimed(cluster, is_new=is_new)
+    lifecycle.check_settings_unused(cluster)
+    if is_new and register:  # Fail before any data is created.
+        lock = await claim_machine(cluster.endpoints)
+        lock.close()
 
 
 def _generate_with_settings(
@@ -251,61 +261,90 @@ def _generate_with_settings(
 
 
 async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
-    is_new = not _has_data(cluster)
-    started = _start(cluster)
     try:
-        leader = await _wait_ready(cluster, register=register, is_new=is_new)
-    except (RaftallocError, asyncio.CancelledError):
-        # Do not leave a partly started cluster holding the ports.
-        for replica_id in started:
-            await cluster.kill(replica_id)
+        _announce(cluster, await _start(cluster, register=register), as_json=as_json)
+    finally:
         await cluster.close()
-        raise
-    _announce(cluster, leader, as_json=as_json)
-    await cluster.close()
 
 
 async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
     with shutdown_event() as shutdown:
-        async with cluster:
-            is_new = not _has_data(cluster)
-            _start(cluster)
-            ready = asyncio.create_task(_wait_ready(cluster, register=register, is_new=is_new))
-            stop = asyncio.create_task(shutdown.wait())
+        ready = asyncio.create_task(_start(cluster, register=register))
+        stop = asyncio.create_task(shutdown.wait())
+        try:
             await asyncio.wait((ready, stop), return_when=asyncio.FIRST_COMPLETED)
             if not stop.done():
-                stop.cancel()
                 _announce(cluster, ready.result(), as_json=as_json)
                 await _watch(cluster, shutdown, silent=as_json)
-            ready.cancel()
-            await asyncio.wait((ready, stop))
             if not as_json:
                 output.print_line("stopping the replicas", error=True)
+        finally:
+            ready.cancel()
+            stop.cancel()
+            await asyncio.wait((ready, stop))
+            # A shutdown of the machine sends SIGTERM, and the cluster must outlive that.
+            if shutdown.signum == signal.SIGINT and is_started(cluster.directory):
+                await lifecycle.take_down(cluster)
+            else:
+                await cluster.stop_replicas()
 
 
-def _start(cluster: LocalCluster) -> list[str]:
-    """Start the replicas that are not running, and return their IDs."""
+async def _start(cluster: LocalCluster, *, register: bool) -> str:
+    """Start the replicas that are not running, and return the leader. A failure undoes the start."""
+    is_new = not _has_data(cluster)
+    was_started = is_started(cluster.directory)
     started = cluster.start()
-    cluster.record_for_user()
-    if started:  # Stdout is reserved for the result, which may be JSON.
-        output.print_line("", note=f"starting {', '.join(started)} ...", error=True)
-    return started
-
-
-async def _wait_ready(cluster: LocalCluster, *, register: bool, is_new: bool) -> str:
-    """Wait for every replica and a leader, register this machine if asked, and return the leader."""
-    leader = await _wait_while_progressing(cluster)
-    if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
-        print_replica_warnings(await cluster.statuses(), has_leader=True)
-    if register:
-        async with Client(
-            cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
-        ) as client:
-            node_id = await register_this_machine(client)
-        output.print_line("", note=f"registered this machine as node {node_id}", error=True)
-    if is_new and "reservations" in cluster.config.setup:
-        await _book_reservations(cluster)
+    try:
+        _record(cluster, is_new=is_new)
+        if started:  # Stdout is reserved for the result, which may be JSON.
+            output.print_line("", note=f"starting {', '.join(started)} ...", error=True)
+        leader = await _wait_while_progressing(cluster)
+        if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
+            print_replica_warnings(await cluster.statuses(), has_leader=True)
+        await _offer_machine(cluster, register=register, was_down=not (is_new or was_started))
+        if is_new and "reservations" in cluster.config.setup:
+            await _book_reservations(cluster)
+    except (RaftallocError, asyncio.CancelledError):
+        for replica_id in started:
+            await cluster.kill(replica_id)
+        if not was_started:
+            cluster.forget()
+        raise
     return leader
+
+
+def _record(cluster: LocalCluster, *, is_new: bool) -> None:
+    note = "your commands and Python programs now use it"
+    if not cluster.record_for_user():
+        note = f"clients elsewhere will not find it, because {user_directory()} cannot be written"
+    elif not _is_found_here(cluster):
+        note = f"to use it, pass {cluster.config.path} as --config or config_path"
+    action = "creating a new, empty cluster" if is_new else "using the existing cluster"
+    output.print_line(f"{action} in {cluster.directory.absolute()}", note=note, error=True)
+
+
+def _is_found_here(cluster: LocalCluster) -> bool:
+    try:
+        found = find_cluster()
+    except RaftallocError:
+        return False
+    return (
+        found is not None
+        and not found.source.candidates
+        and list(found.endpoints) == cluster.endpoints
+    )
+
+
+async def _offer_machine(cluster: LocalCluster, *, register: bool, was_down: bool) -> None:
+    async with Client(
+        cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
+    ) as client:
+        if was_down:  # Another allocator may have taken the machine meanwhile.
+            await check_existing_offer(client)
+        if register:
+            async with offering(client):
+                node_id = await register_this_machine(client)
+            output.print_line("", note=f"registered this machine as node {node_id}", error=True)
 
 
 async def _wait_while_progressing(cluster: LocalCluster) -> str:
@@ -361,7 +400,7 @@ async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool
     live = Live(console=screen, auto_refresh=False) if screen.is_terminal and not silent else None
     previous = ""
     with live or nullcontext():
-        while not shutdown.is_set():
+        while cluster.running() and not shutdown.is_set():
             statuses = by_endpoint(cluster, await cluster.statuses())
             leader = find_leader(statuses) or "none"
             current = f"leader: {leader}, {len(cluster.running())} of {len(cluster.replica_ids)} replicas running"
@@ -371,6 +410,8 @@ async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool
                 output.print_line(current)
             previous = current
             await _pause(shutdown)
+    if cluster.has_crashed() and not shutdown.is_set():  # A service manager then restarts it.
+        raise GroupError(f"every replica has exited; see the logs in {cluster.directory / 'logs'}")
 
 
 async def _pause(shutdown: asyncio.Event) -> None:

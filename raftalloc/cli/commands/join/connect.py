@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftalloc.agent.offer import check_existing_offer, offering
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.cli import output
 from raftalloc.cli.commands.auth.calls import describe_binding
 from raftalloc.cli.connection import TIMEOUT_SECONDS, Timeout, local_command
-from raftalloc.cli.discovery import find_endpoints
 from raftalloc.client.client import Client
 from raftalloc.config import user
-from raftalloc.config.clients import ENDPOINTS_VARIABLE
+from raftalloc.config.discovery import find_cluster
 from raftalloc.config.invitation import Invitation, read_invitation
 from raftalloc.core.model.access import REGISTER_NODES
 from raftalloc.errors import ConfigError, Forbidden, Unavailable
@@ -65,7 +65,10 @@ def connect(
     user.check_writable()
     with tempfile.TemporaryDirectory() as directory:
         tls = user.write_credentials(Path(directory), invitation.pem)
-        roles, node_id = asyncio.run(_join(invitation, tls, timeout, register=register))
+        old_endpoints = previous.endpoints if previous else ()
+        roles, node_id = asyncio.run(
+            _join(invitation, tls, timeout, old_endpoints, register=register)
+        )
     endpoints = tuple(invitation.endpoints)
     is_same_cluster = previous is not None and previous.endpoints == endpoints
     earlier_node_id = previous.node_id if previous and is_same_cluster else ""
@@ -95,7 +98,12 @@ def disconnect(as_json: bool) -> None:
 
 
 async def _join(
-    invitation: Invitation, tls: TlsFiles, timeout: float, *, register: bool
+    invitation: Invitation,
+    tls: TlsFiles,
+    timeout: float,
+    old_endpoints: tuple[str, ...],
+    *,
+    register: bool,
 ) -> tuple[list[str], str]:
     """Return the roles that the cluster grants, and the ID of the registered node or ""."""
     name = invitation.principal
@@ -111,8 +119,12 @@ async def _join(
                 f"{name} may not register a node; omit --register, "
                 "or ask for an invitation with --role node"
             )
+        await check_existing_offer(client, old_endpoints)
+        node_id = ""
         try:
-            node_id = await register_this_machine(client) if register else ""
+            if register:
+                async with offering(client, old_endpoints):
+                    node_id = await register_this_machine(client)
         except Forbidden as error:
             raise Forbidden(f"{error}; to connect without a node, omit --register") from error
     return [describe_binding(each.binding) for each in grants], node_id
@@ -141,9 +153,10 @@ def _report(invitation: Invitation, roles: list[str], node_id: str, *, as_json: 
 
 
 def _warn_if_overridden(saved: tuple[str, ...]) -> None:
-    endpoints, source = find_endpoints(os.environ.get(ENDPOINTS_VARIABLE, "").split())
-    if endpoints != saved:
-        output.print_line(f"warning: here, commands still use {source}", error=True)
+    found = find_cluster()
+    if found and found.endpoints != saved:
+        warning = f"warning: here, commands and programs still use {found.source}"
+        output.print_line(warning, error=True)
     for name in sorted(os.environ):
         if name.startswith("RAFTALLOC_TLS_") or name == "RAFTALLOC_TOKEN":
             output.print_line(f"warning: {name} overrides the saved credentials", error=True)

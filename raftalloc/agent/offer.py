@@ -1,0 +1,193 @@
+"""Let only one of the user's allocators offer this machine, since none knows the others' grants.
+
+Before an allocator first offers the machine, its process takes the `MachineLock`, which excludes embedded
+replicas, and asks each of the user's other clusters whether it has the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.agent.machine_lock import MachineLock
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.base.sockets import local_ports
+from raftalloc.client.client import Client
+from raftalloc.config.clients import ENDPOINTS_VARIABLE, find_client_tls
+from raftalloc.config.clusters import StartedCluster, down_command, known_clusters, up_command
+from raftalloc.config.discovery import split_endpoints
+from raftalloc.config.user import load_cluster_records
+from raftalloc.errors import ConfigError, Forbidden, RaftallocError
+from raftalloc.security.expiry import system_time_s
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection, Sequence
+
+    from raftalloc.config.user import SavedConnection
+    from raftalloc.security.files import TlsFiles
+
+LEASE_WAIT_S_MAX: Final = 60
+_POLL_S: Final = 0.05
+
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def offering(client: Client, ignored: Collection[str] = ()) -> AsyncIterator[None]:
+    """Guard a block that registers this machine with a cluster. See `claim_machine`."""
+    if await is_offered_by(client):
+        yield
+    else:
+        with closing(await claim_machine([*client.endpoints, *ignored])):
+            yield
+
+
+async def check_existing_offer(client: Client, ignored: Collection[str] = ()) -> None:
+    """Check a cluster that the user joins or brings back, which may have this machine already."""
+    if await is_offered_by(client):
+        lock = await claim_machine([*client.endpoints, *ignored])
+        lock.close()
+
+
+async def claim_machine(
+    ignored: Collection[str] = (), sharing_remedy: str = "use that cluster"
+) -> MachineLock:
+    """Return the acquired lock, or raise ConfigError if another allocator offers this machine.
+
+    Args:
+        ignored: Endpoints of the clusters that do not count, such as the caller's own.
+        sharing_remedy: The way for the caller to use the other cluster instead.
+    """
+    lock = MachineLock()
+    try:
+        await _acquire(lock)
+        for cluster in await asyncio.to_thread(_other_clusters, ignored):
+            await _check_cluster(cluster, sharing_remedy)
+        if not ignored:  # The caller is an embedded replica.
+            await _check_inherited_cluster(sharing_remedy)
+        await _wait_for_leases()
+    except BaseException:
+        lock.close()
+        raise
+    return lock
+
+
+async def is_offered_by(client: Client) -> bool:
+    """Return whether an allocator is known to have this machine."""
+    try:
+        return bool(await _find_node_id(client))
+    except Forbidden:  # A node's own role may not read.
+        return False
+
+
+async def longest_lease_s(client: Client) -> int:
+    """Return how long work on this machine can go on if its cluster stops now."""
+    node_id = await _find_node_id(client)
+    if not node_id:
+        return 0
+    request = allocator_pb2.ListRequest(node_id=node_id, state=types_pb2.Allocation.STATE_LIVE)
+    ttls_ms = [each.lease_ttl_ms async for each in client.allocator.list_all(request)]
+    return -(-max(ttls_ms, default=0) // 1000)
+
+
+async def _find_node_id(client: Client) -> str:
+    """Return the ID of this machine's node, or "" if it has none or is lost."""
+    nodes = [node async for node in client.fleet.list_all_nodes()]
+    for node in nodes:
+        if (
+            node.attributes.get("hostname") == os.uname().nodename
+            and node.state != fleet_pb2.Node.STATE_LOST
+        ):
+            return node.node_id
+    return ""
+
+
+async def _acquire(lock: MachineLock) -> None:
+    previous_holder = ""
+    while not lock.try_acquire():
+        holder = lock.read_holder()
+        # For a moment after it is acquired, the file still names the holder before.
+        if holder and holder == previous_holder:
+            raise ConfigError(
+                f"this machine is already offered by the embedded allocator of {holder}; "
+                "try again when that process has ended. To run several programs at once, delete "
+                "their embedded data, and start them after `raftalloc up --detach --register`"
+            )
+        previous_holder = holder
+        await asyncio.sleep(_POLL_S)
+
+
+def _other_clusters(ignored: Collection[str]) -> list[StartedCluster | SavedConnection]:
+    """Return the started clusters first, because the user can act on those."""
+    others = [
+        cluster
+        for cluster in known_clusters()
+        if set(cluster.endpoints).isdisjoint(ignored)
+        and local_ports(cluster.endpoints).isdisjoint(local_ports(ignored))
+    ]
+    return sorted(others, key=lambda cluster: not isinstance(cluster, StartedCluster))
+
+
+async def _check_cluster(cluster: StartedCluster | SavedConnection, sharing_remedy: str) -> None:
+    is_stopped = isinstance(cluster, StartedCluster) and cluster.is_stopped()
+    node_id = None if is_stopped else await _ask(cluster.endpoints, cluster.tls, token="")
+    if node_id == "":
+        return
+    if isinstance(cluster, StartedCluster):
+        name = f"your cluster in {cluster.directory}"
+        removal = f"stop that cluster with `{down_command(cluster.directory)}`"
+    elif node_id or cluster.node_id or await asyncio.to_thread(local_ports, cluster.endpoints):
+        name = f"the cluster that you joined at {', '.join(cluster.endpoints)}"
+        removal = f"have its operator remove the node {node_id}"
+        if node_id is None:
+            removal = "run `raftalloc disconnect` if that cluster no longer uses this machine"
+    else:
+        return  # Nothing suggests that the unreachable, remote cluster has this machine.
+    problem = f"this machine is already offered by {name}, as the node {node_id}"
+    if node_id is None:
+        reason = cluster.outage_remedy() or "it did not list its nodes"
+        problem = f"this machine may already be offered by {name} ({reason})"
+    raise ConfigError(f"{problem}; {sharing_remedy}, or else {removal}")
+
+
+async def _check_inherited_cluster(sharing_remedy: str) -> None:
+    """Check the cluster in the environment, over which a manager's `config_path` takes precedence."""
+    endpoints = split_endpoints(os.environ.get(ENDPOINTS_VARIABLE, ""))
+    if not endpoints:
+        return
+    if node_id := await _ask(endpoints, find_client_tls(endpoints), token=None):
+        raise ConfigError(
+            f"this machine is already offered by the cluster in {ENDPOINTS_VARIABLE}; "
+            f"{sharing_remedy}, or else have its operator remove the node {node_id}"
+        )
+
+
+async def _ask(endpoints: Sequence[str], tls: TlsFiles | None, token: str | None) -> str | None:
+    """Return the ID of this machine's node in a cluster, "" if it has none, or None if unknown."""
+    try:
+        async with Client(endpoints, tls=tls, token=token) as client:
+            return await _find_node_id(client)
+    except RaftallocError:
+        return None
+
+
+async def _wait_for_leases() -> None:
+    """Wait until the work that outlived a `down` has lost its leases."""
+    for record in load_cluster_records():
+        remaining_s = record.leases_end_s - system_time_s()
+        problem = (
+            f"work from the stopped cluster in {record.directory} "
+            f"may use this machine for another {remaining_s:.0f} s"
+        )
+        if remaining_s > LEASE_WAIT_S_MAX:
+            command = up_command(Path(record.directory))
+            raise ConfigError(
+                f"{problem}; try again then, or run `{command}` and release it before you stop the cluster"
+            )
+        if remaining_s > 0:
+            _log.warning("waiting: %s", problem)
+            await asyncio.sleep(remaining_s)

@@ -1,0 +1,28 @@
+"""Probe this machine's addresses by binding them, which sends nothing."""
+
+from __future__ import annotations
+
+import socket
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+def is_port_free(host: str, port: int) -> bool:
+    """Return whether a server could listen on the address."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            # Like a server, ignore reservations and connections in TIME_WAIT.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((host, port))
+    except OSError:
+        return False
+    return True
+
+
+def local_ports(endpoints: Iterable[str]) -> set[str]:
+    """Return the ports of the endpoints that are on this machine. Blocks while it resolves names."""
+    addresses = (endpoint.rpartition(":") for endpoint in endpoints)
+    return {port for host, _, port in addresses if is_port_free(host.strip("[]"), 0)}
