@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from raftalloc.api.v1 import (
@@ -26,6 +25,7 @@ from raftalloc.manager.acquire_options import (
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.misuse import AsyncOnly
+from raftalloc.manager.self_waits import SelfWaitGuard
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
@@ -121,26 +121,28 @@ class AllocationMixin(ManagerBase):
 
         Returns:
             The decorator. A call of the decorated function can raise the errors of `acquire`.
+            A plain function raises `Rejected` if its wait would deadlock the running event loop.
         """
         arguments: dict[str, Any] = {"agent_id": agent_id, **options}
         # This reports a mistake where the function is defined.
-        message = build_message(resources, arguments)
+        build_message(resources, arguments)
         for name in ("idempotency_key", "on_notice"):
             if arguments.get(name):
                 raise InvalidRequest(
                     name, "applies to a single allocation", "use `acquire` inside the function"
                 )
-        acquire = partial(self.acquire, resources, **arguments)
-        kinds = frozenset(message.resources)
         return Requirement(
-            acquire, lambda: self._connect().thread, kinds, waits=bool(message.wait_ms)
+            lambda: self._acquire(
+                build_message(resources, arguments), arguments, is_decorated=True
+            ),
+            lambda: self._connect().thread,
         )
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:
         """Allocate resources, waiting in the queue for up to `request.wait`.
 
-        The allocation's lease is renewed in the background until release. Cancelling the call while
-        it waits withdraws the request and releases any grant that raced with the cancellation.
+        The allocation's lease is renewed in the background until release. If the call is cancelled
+        or fails, the manager withdraws the request and releases any grant in the background.
 
         Args:
             request: The resources to allocate, with their scheduling and placement options.
@@ -150,14 +152,15 @@ class AllocationMixin(ManagerBase):
             `refusal` give the cause.
 
         Raises:
-            OutcomeUnknown: The request may have been granted. Retry it with the same
-                `idempotency_key`.
+            OutcomeUnknown: The request may have been granted. With an `idempotency_key`, that grant
+                is kept, so retry with the same key.
         """
         message = _to_message(request)
         if not message.lease_ttl_ms:
-            return await self._session().allocate(message)
+            return await SelfWaitGuard(self._session(), message).allocate()
         connection = self._connect()
-        return await connection.thread.call(connection.background.allocate(message), discard)
+        guard = SelfWaitGuard(connection.background, message)
+        return await connection.thread.call(guard.allocate(), discard)
 
     async def allocate_many(
         self, requests: Sequence[ResourceRequest], *, largest_first: bool = False
@@ -198,7 +201,11 @@ class AllocationMixin(ManagerBase):
         return await session.call(session.allocations_of(agent_id, keep_alive=keep_alive))
 
     async def _acquire(
-        self, message: allocator_pb2.AllocateRequest, options: Mapping[str, Any]
+        self,
+        message: allocator_pb2.AllocateRequest,
+        options: Mapping[str, Any],
+        *,
+        is_decorated: bool = False,
     ) -> Allocation:
         connection = self._connect()
         session = connection.background
@@ -208,8 +215,9 @@ class AllocationMixin(ManagerBase):
         if message.constraints and not (self._has_checked_rules or needs_node(message)):
             self._has_checked_rules = True
             await session.call(warn_of_ignored_constraints(session.client))
+        guard = SelfWaitGuard(session, message, is_decorated=is_decorated)
         try:
-            allocation = await connection.thread.call(session.acquire(message), discard)
+            allocation = await connection.thread.call(guard.acquire(), discard)
         except Rejected as error:
             await session.call(check_pins(session.client, message, options, error))
             raise

@@ -55,7 +55,8 @@ class Connection:
         if loop not in self._sessions:
             self._drop_closed_loops()
             client = self._backend.create_client(self._timeout)
-            self._sessions[loop] = Session(client, timeout=self._timeout)
+            rollbacks = self.background.rollbacks
+            self._sessions[loop] = Session(client, timeout=self._timeout, rollbacks=rollbacks)
         return self._sessions[loop]
 
     def refresh_limiters(self, name: str) -> None:

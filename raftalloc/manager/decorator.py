@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    aclosing,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.nesting import enter_block
-from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.manager.lazy_results import Hold, LazyResults, running_loop_holds
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.holds import Hold, blocking_request
+from raftalloc.manager.lazy_results import Held, extend_hold
 
 if TYPE_CHECKING:
     from raftalloc.client.rpc.loop_thread import LoopThread
@@ -21,7 +31,40 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # All functions that one of these decorators returns share a code object.
 _CONTEXT_MANAGER: Final = cast("Any", contextmanager)(iter).__code__
 _ASYNC_CONTEXT_MANAGER: Final = cast("Any", asynccontextmanager)(aiter).__code__
-_SHORTAGES: Final = ("NO_CAPACITY", "QUOTA_EXCEEDED", "RESERVATION_EXHAUSTED")
+
+
+class _Source:
+    """Acquires a requirement's resources."""
+
+    def __init__(
+        self,
+        acquire: Callable[[], Coroutine[Any, Any, Allocation]],
+        get_thread: Callable[[], LoopThread],
+    ) -> None:
+        self._acquire = acquire
+        self._get_thread = get_thread
+        self._granted: WeakKeyDictionary[Allocation, None] = WeakKeyDictionary()
+        self._awaited = 0
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether an earlier call holds or awaits the resources."""
+        granted = filter(None, (each() for each in self._granted.keyrefs()))
+        return bool(self._awaited) or not all(each._is_released for each in granted)
+
+    async def acquire(self) -> Allocation:
+        self._awaited += 1
+        try:
+            allocation = await self._acquire()
+        finally:
+            self._awaited -= 1
+        self._granted[allocation] = None
+        return allocation
+
+    def acquire_blocking(self) -> Allocation:
+        thread = self._get_thread()
+        with blocking_request():
+            return thread.block_on(self.acquire(), discard)
 
 
 class Requirement:
@@ -29,33 +72,12 @@ class Requirement:
 
     def __init__(
         self,
-        acquire: Callable[..., Coroutine[Any, Any, Allocation]],
+        acquire: Callable[[], Coroutine[Any, Any, Allocation]],
         get_thread: Callable[[], LoopThread],
-        kinds: frozenset[str],
-        *,
-        waits: bool,
     ) -> None:
-        self._kinds = kinds
-        self._waits = waits
-        self._acquire = acquire
-        self._get_thread = get_thread
-
-    async def _hold(self) -> Hold:
-        allocation = await self._acquire()
-        return Hold(await allocation.__aenter__(), self._get_thread())
-
-    def _hold_blocking(self) -> Hold:
-        """Acquire. The hold is empty if a wait would block the loop that the holder needs."""
-        thread = self._get_thread()
-        options = {"wait": 0} if self._waits and running_loop_holds(self._kinds) else {}
-        try:
-            allocation = thread.block_on(self._acquire(**options), discard)
-        except Rejected as error:
-            if options and error.code in _SHORTAGES:
-                return Hold(None, thread)
-            raise
-        enter_block(allocation._trackers)
-        return Hold(allocation, thread)
+        self._source = _Source(acquire, get_thread)
+        self._async_results: dict[object, type | None] = {}
+        """By the code of a plain function, the asynchronous protocol of its last result."""
 
     def __call__(self, function: Function) -> Function:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -65,47 +87,95 @@ class Requirement:
                 "use `acquire` in a `with` block around the loop that reads it",
             )
 
-        results = LazyResults(
-            getattr(function, "__qualname__", "a function"), self._hold, self._kinds
-        )
-
-        @contextmanager
-        def enter_blocking(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            with self._hold_blocking().transfer() as hold:
-                results.check(hold)
-                with function(*args, **kwargs) as value:
-                    yield value
-
-        @asynccontextmanager
-        async def enter_async(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            async with await results.acquire(), function(*args, **kwargs) as value:
-                yield value
+        code = getattr(function, "__code__", None)
+        calls = _Calls(function, self._source, self._async_results)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            async with await self._hold() as hold:
-                return results.extend(await function(*args, **kwargs), hold)
+            return await calls.call_async(*args, **kwargs)
 
         def call_blocking(*args: Any, **kwargs: Any) -> Any:
-            with self._hold_blocking() as hold:
-                result = results.extend(function(*args, **kwargs), hold)
-            if inspect.iscoroutine(result):
-                result.close()
-                raise InvalidRequest(
-                    "requires",
-                    "decorates a plain function that returns a coroutine, which would hold nothing",
-                    "put it directly above the `async def`",
-                )
-            return result
+            return calls.call_blocking(*args, **kwargs)
 
-        code = getattr(function, "__code__", None)
         wrapper: Callable[..., Any] = call_blocking
         if code is _CONTEXT_MANAGER:
-            wrapper = enter_blocking
+            wrapper = contextmanager(calls.enter_blocking)
         elif code is _ASYNC_CONTEXT_MANAGER:
-            wrapper = enter_async
+            wrapper = asynccontextmanager(calls.enter_async)
         elif inspect.iscoroutinefunction(function):
             wrapper = call_async
         return cast("Function", functools.wraps(function)(wrapper))
+
+
+class _Calls:
+    """The ways to call one function, each of which acquires first."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        source: _Source,
+        async_results: dict[object, type | None],
+    ) -> None:
+        self._function = function
+        self._name = getattr(function, "__qualname__", "a function")
+        self._code = getattr(inspect.unwrap(function), "__code__", self)
+        self._source = source
+        self._async_results = async_results
+
+    def enter_blocking(self, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        with self._hold_blocking(), self._function(*args, **kwargs) as value:
+            yield value
+
+    async def enter_async(self, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async with await self._hold(), self._function(*args, **kwargs) as value:
+            yield value
+
+    async def call_async(self, /, *args: Any, **kwargs: Any) -> Any:
+        async with await self._hold() as hold:
+            return extend_hold(await self._function(*args, **kwargs), hold)
+
+    def call_blocking(self, /, *args: Any, **kwargs: Any) -> Any:
+        protocol = self._async_results.get(self._code)
+        if protocol and asyncio._get_running_loop() and self._source.is_in_use:
+            # Put the call off until its result is awaited, when a wait does not block the loop.
+            if protocol is AsyncIterator:
+                return self._iterate_async(*args, **kwargs)
+            return asynccontextmanager(self.enter_async)(*args, **kwargs)
+        with self._hold_blocking() as hold:
+            result = extend_hold(self._function(*args, **kwargs), hold)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise InvalidRequest(
+                "requires",
+                "decorates a plain function that returns a coroutine, which would hold nothing",
+                "put it directly above the `async def`",
+            )
+        self._async_results[self._code] = _async_protocol(result)
+        return result
+
+    async def _iterate_async(self, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async with await self._hold() as hold:
+            items = extend_hold(self._function(*args, **kwargs), hold)
+        async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
+            async for item in items:
+                yield item
+
+    async def _hold(self) -> Hold:
+        return Hold(await self._source.acquire(), self._source, self._name)
+
+    def _hold_blocking(self) -> Hold:
+        return Hold(self._source.acquire_blocking(), self._source, self._name)
+
+
+def _async_protocol(result: object) -> type | None:
+    """Return the protocol of a held result that can only be used asynchronously."""
+    if not isinstance(result, Held) or isinstance(
+        result, (AbstractContextManager, Iterator, AsyncExitStack)
+    ):
+        return None
+    protocols = [
+        each for each in (AsyncIterator, AbstractAsyncContextManager) if isinstance(result, each)
+    ]
+    return protocols[0] if len(protocols) == 1 else None
 
 
 def not_a_decorator() -> TypeError:

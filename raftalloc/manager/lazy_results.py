@@ -1,18 +1,16 @@
-"""Keep a decorated function's resources while its result still has work to do.
+"""Keep a decorated function's resources for a returned context manager, iterator or future.
 
-Generators and futures are always lazy. Another iterator or context manager counts as lazy only if it
-has no other use. A file or a client is returned as it is, with a warning, because its caller may
-never finish it.
+The first two are wrapped, to see when they end. An object with methods outside those protocols, such
+as a file or an HTTP response, is returned as it is: its caller may use it without ever ending it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import logging
-import sys
 from collections.abc import (
     AsyncGenerator,
+    AsyncIterable,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -26,173 +24,50 @@ from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
-    suppress,
 )
-from inspect import ismethod
+from functools import cache, partial
+from inspect import isawaitable
+from itertools import chain
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Final, Self
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, Final, Self
 
-from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.manager.holds import Hold, Use, warn_once
 
-if TYPE_CHECKING:
-    from raftalloc.client.rpc.loop_thread import LoopThread
-
-_ABANDON_TIMEOUT_S: Final = 1.0
-_CLAIMS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[_Claim]]] = WeakKeyDictionary()
-
-_log = logging.getLogger(__name__)
+_STANDARD_TYPES: Final = (Generator, AsyncGenerator, ExitStack, AsyncExitStack, chain)
+_LIFECYCLE_METHODS: Final = frozenset({"start", "close", "aclose"})
 
 
-class _Claim:
-    """Kinds that stay held or requested unless the running event loop, if any, goes on."""
-
-    def __init__(self, kinds: Iterable[str]) -> None:
-        self.kinds = frozenset(kinds)
-        if self.kinds and (loop := asyncio._get_running_loop()):
-            _CLAIMS.setdefault(loop, WeakSet()).add(self)
-
-    def end(self) -> None:
-        self.kinds = frozenset()
-
-
-class Hold:
-    """An allocation that is released at the end of a plain or async block, or when it is dropped."""
-
-    def __init__(self, allocation: Allocation | None, thread: LoopThread) -> None:
-        self._allocation = allocation
-        self._thread = thread
-        self._claim = _Claim(())
-
-    def __bool__(self) -> bool:
-        return self._allocation is not None
-
-    def empty(self) -> Hold:
-        return Hold(None, self._thread)
-
-    def transfer(self, *, needs_loop: bool = True) -> Hold:
-        """Move the allocation to a hold that outlasts the call, so that this one releases nothing."""
-        hold = Hold(self._take(), self._thread)
-        if needs_loop and hold._allocation is not None:
-            hold._claim = _Claim(hold._allocation.allocated_resources)
-        return hold
-
-    def abandon(self) -> None:
-        """Release from a finalizer or a callback, which must not take a lock or wait for long."""
-        allocation = self._take()
-        if allocation is None or not allocation._releases_on_exit or sys.is_finalizing():
-            return
-        release = discard(allocation)
-        try:
-            future = asyncio.run_coroutine_threadsafe(release, self._thread.loop)
-        except RuntimeError:  # The manager is closed.
-            release.close()
-            return
-        if not self._thread.is_current:  # Let the caller's next request find the resources free.
-            with suppress(TimeoutError, concurrent.futures.CancelledError):
-                future.result(_ABANDON_TIMEOUT_S)
-
-    __del__ = abandon
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: Any, error: Any, traceback: Any) -> None:
-        if kind is GeneratorExit:  # The garbage collector may be closing a generator.
-            self.abandon()
-        elif (allocation := self._take()) is not None and allocation._releases_on_exit:
-            self._thread.block_on(allocation.__aexit__(kind, error, traceback))
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, kind: Any, error: Any, traceback: Any) -> None:
-        claim = _Claim(self._claim.kinds)  # The release needs the loop too.
-        try:
-            if (allocation := self._take()) is not None:
-                await allocation.__aexit__(kind, error, traceback)
-        finally:
-            claim.end()
-
-    def _take(self) -> Allocation | None:
-        self._claim.end()
-        allocation, self._allocation = self._allocation, None
-        return allocation
-
-
-def running_loop_holds(kinds: frozenset[str]) -> bool:
-    """Return whether a lazy result claims one of `kinds`, and needs the running loop to end."""
-    loop = asyncio._get_running_loop()
-    return loop is not None and any(kinds & each.kinds for each in _CLAIMS.get(loop, ()))
-
-
-class LazyResults:
-    """Holds resources for the results of one function, and warns once where it cannot."""
-
-    def __init__(
-        self, name: str, acquire: Callable[[], Awaitable[Hold]], kinds: frozenset[str]
-    ) -> None:
-        self._kinds = kinds
-        self._name = name
-        self._acquire = acquire
-        self._warned: set[str] = set()
-
-    async def acquire(self) -> Hold:
-        """Acquire for asynchronous work that is about to start."""
-        claim = _Claim(self._kinds)  # The grant may come before this task resumes.
-        try:
-            return (await self._acquire()).transfer()
-        finally:
-            claim.end()
-
-    def extend(self, result: Any, hold: Hold) -> Any:
-        """Return the result. If it is lazy, it has a hold until it ends or is dropped."""
-        is_block = isinstance(result, AbstractContextManager)
-        is_async = isinstance(result, (AbstractAsyncContextManager, AsyncIterator))
-        if is_async and not is_block and _is_lazy(result):
-            # It acquires when it starts, which can wait without blocking the loop.
-            if isinstance(result, AsyncIterator):
-                return _iterate_async(result, self)
-            return _HeldBlock(result, hold.empty(), self)
-        self.check(hold)
-        if isinstance(result, (asyncio.Future, concurrent.futures.Future)):
-            if not result.done():
-                extended = hold.transfer(needs_loop=isinstance(result, asyncio.Future))
-                result.add_done_callback(lambda _: extended.abandon())
-        elif type(result) in (ExitStack, AsyncExitStack):
-            callbacks = result.pop_all()
-            push = result.push if is_block else result.push_async_exit
-            push(hold.transfer())
-            push(callbacks)
-        elif (is_block or is_async or isinstance(result, Iterator)) and not _is_data(result):
-            if not _is_lazy(result):
-                self.warn_of_other_use(result)
-            elif is_block:
-                return _HeldBlock(result, hold.transfer(), self)
-            elif isinstance(result, Generator):
-                return _iterate(result, hold.transfer())
-            else:
-                return _HeldIterator(result, hold.transfer())
+def extend_hold(result: Any, hold: Hold) -> Any:
+    """Return the result. If it is lazy, it takes over the hold until it ends or is dropped."""
+    if isinstance(result, (asyncio.Future, concurrent.futures.Future)):
+        if not result.done():
+            _hold_for_future(result, hold.transfer(Use.RUNNING))
         return result
+    wrappers = tuple(wrapper for protocol, wrapper in _WRAPPERS if isinstance(result, protocol))
+    if not wrappers or _is_data(result):
+        return result
+    if not _can_wrap(result):
+        _warn_of_other_use(result, hold)
+        return result
+    # An exit stack has already entered its contexts.
+    use = Use.BETWEEN_ITEMS if isinstance(result, (ExitStack, AsyncExitStack)) else Use.UNUSED
+    return _combine(wrappers)(result, hold.transfer(use))
 
-    def check(self, hold: Hold) -> None:
-        """Warn if a call could not wait for its resources."""
-        if not hold:
-            self._warn(
-                "runs without its resources, because waiting would block the event loop that their "
-                "holder needs; make it an `async def` that awaits its work"
-            )
 
-    def warn_of_other_use(self, result: object) -> None:
-        self._warn(
-            f"returns a {type(result).__name__}, and holds nothing while its methods are used; "
-            "use `acquire` in a `with` block around that work"
-        )
+def _hold_for_future(
+    future: asyncio.Future[Any] | concurrent.futures.Future[Any], hold: Hold
+) -> None:
+    hold.future = future
+    allocation = hold.allocation
+    if allocation and allocation._guard and isinstance(future, asyncio.Future):
 
-    def _warn(self, problem: str) -> None:
-        if problem not in self._warned:
-            self._warned.add(problem)
-            _log.warning("%s, which `requires` decorates, %s", self._name, problem)
+        def cancel_if_lost() -> None:
+            if allocation.lost and hold.allocation:
+                hold.abandon()
+                future.cancel()
+
+        future.get_loop().call_soon_threadsafe(allocation._listen, cancel_if_lost)
+    future.add_done_callback(lambda _: hold.abandon())
 
 
 def _is_data(result: Any) -> bool:
@@ -205,85 +80,160 @@ def _is_data(result: Any) -> bool:
     )
 
 
-def _is_lazy(result: object) -> bool:
-    """Return whether a context manager or an iterator can be wrapped, as it has no other use."""
-    kind = type(result)
-    if isinstance(result, (Sized, Awaitable, AsyncExitStack)):
+def _can_wrap(result: object) -> bool:
+    """Return whether a wrapper would see every use of a result."""
+    if isinstance(result, (*_STANDARD_TYPES, Held)):
+        return True
+    public = {name for base in type(result).__mro__ for name in vars(base) if name[0] != "_"}
+    is_iterable = isinstance(result, (Iterable, AsyncIterable))
+    if public and is_iterable and not isinstance(result, (Iterator, AsyncIterator)):
         return False
-    return (
-        isinstance(result, (Generator, AsyncGenerator))
-        or kind.__module__ in ("contextlib", "itertools")
-        or kind.__name__.endswith("ContextManager")
-        or all(name[0] == "_" for name in dir(kind))
+    return public <= _LIFECYCLE_METHODS and not isinstance(result, Awaitable)
+
+
+def _warn_of_other_use(result: object, hold: Hold) -> None:
+    warn_once(
+        hold.name,
+        f"returns a {type(result).__name__}, and holds nothing while its methods are used; "
+        "use `acquire` in a `with` block around that work",
     )
 
 
-def _iterate(iterator: Iterator[Any], hold: Hold) -> Generator[Any, Any, Any]:
-    with hold:
-        return (yield from iterator)
+class Held:
+    """Stands in for a result, and ends its hold when it is closed."""
 
+    _result: Any
+    _hold: Hold
 
-async def _iterate_async(iterator: AsyncIterator[Any], results: LazyResults) -> AsyncIterator[Any]:
-    async with await results.acquire():
+    def __init__(self, result: Any, hold: Hold) -> None:
+        vars(self).update(_result=result, _hold=hold)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        return self._result.__class__
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(object.__getattribute__(self, "_result"), name)
+        if name in ("send", "throw"):
+            return partial(self._step, value)
+        if name in ("asend", "athrow"):
+            return partial(self._step_async, value)
+        if self._hold.use is Use.IN_BLOCK or not callable(value):
+            return value
+        if name == "start":
+            _warn_of_other_use(self._result, self._hold)
+        elif name == "pop_all":
+            return lambda: type(self)(value(), self._hold)
+        return partial(self._close, value) if name in ("close", "aclose") else value
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._result, name, value)
+
+    def __reduce_ex__(self, _protocol: Any) -> tuple[Any, ...]:
+        """Copy or pickle the plain result."""
+        return next, (iter([self._result]),)
+
+    def _close(self, close: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            stack.push(self._hold)
+            outcome = close(*args, **kwargs)
+            if not isawaitable(outcome):
+                return outcome
+            stack.pop_all()
+        return self._close_async(outcome)
+
+    async def _close_async(self, closing: Awaitable[Any]) -> Any:
+        async with self._hold:
+            return await closing
+
+    def _step(self, advance: Callable[..., Any], *args: Any) -> Any:
+        hold = self._hold
+        if hold.use is Use.IN_BLOCK:
+            return advance(*args)
+        hold.resume_blocking(Use.RUNNING)
         try:
-            async for item in iterator:
-                yield item
+            hold.raise_if_lost()
+            return advance(*args)
+        except BaseException as error:
+            if isinstance(error, StopIteration) or isinstance(self._result, Generator):
+                hold.__exit__(type(error), error, None)
+            raise
         finally:
-            if isinstance(iterator, AsyncGenerator):
-                await iterator.aclose()
+            hold.mark(Use.BETWEEN_ITEMS)
+
+    async def _step_async(self, advance: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        hold = self._hold
+        if hold.use is Use.IN_BLOCK:
+            return await advance(*args)
+        await hold.resume(Use.RUNNING)
+        try:
+            hold.raise_if_lost()
+            return await advance(*args)
+        except BaseException as error:
+            if isinstance(error, StopAsyncIteration) or isinstance(self._result, AsyncGenerator):
+                await hold.__aexit__(type(error), error, None)
+            raise
+        finally:
+            hold.mark(Use.BETWEEN_ITEMS)
 
 
-class _HeldIterator:
-    """An iterator that ends a hold. A copy or a pickle is the plain iterator."""
-
-    def __init__(self, iterator: Iterator[Any], hold: Hold) -> None:
-        self._iterator = iterator
-        self._hold = hold
-
+class _HeldIterator(Held):
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Any:
-        try:
-            return next(self._iterator)
-        except StopIteration:
-            with self._hold:
-                raise
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return iter, (self._iterator,)
+        return self._step(next, self._result)
 
 
-class _HeldBlock:
-    """A plain or async context manager that also ends a hold."""
+class _HeldAsyncIterator(Held):
+    def __aiter__(self) -> Self:
+        return self
 
-    def __init__(self, manager: Any, hold: Hold, results: LazyResults) -> None:
-        self._manager = manager
-        self._hold = hold
-        self._results = results
+    async def __anext__(self) -> Any:
+        return await self._step_async(anext, self._result)
 
-    def __getattr__(self, name: str) -> Any:
-        value = getattr(object.__getattribute__(self, "_manager"), name)
-        if ismethod(value) and name[0] != "_":
-            self._results.warn_of_other_use(self._manager)
-        return value
 
+class _HeldBlock(Held):
     def __enter__(self) -> Any:
-        with self._hold as hold:
-            value = self._manager.__enter__()
-            self._hold = hold.transfer()
+        self._hold.resume_blocking(Use.IN_BLOCK)
+        with ExitStack() as stack:
+            stack.enter_context(self._hold)
+            value = self._result.__enter__()
+            stack.pop_all()
         return value
 
     def __exit__(self, *exception: Any) -> Any:
-        with self._hold:
-            return self._manager.__exit__(*exception)
+        stack = ExitStack()
+        stack.push(self._hold)
+        stack.push(self._result)
+        return stack.__exit__(*exception)
 
+
+class _HeldAsyncBlock(Held):
     async def __aenter__(self) -> Any:
-        async with self._hold or await self._results.acquire() as hold:
-            value = await self._manager.__aenter__()
-            self._hold = hold.transfer()
+        await self._hold.resume(Use.IN_BLOCK)
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self._hold)
+            value = await self._result.__aenter__()
+            stack.pop_all()
         return value
 
     async def __aexit__(self, *exception: Any) -> Any:
-        async with self._hold:
-            return await self._manager.__aexit__(*exception)
+        stack = AsyncExitStack()
+        stack.push_async_exit(self._hold)
+        stack.push_async_exit(self._result)
+        return await stack.__aexit__(*exception)
+
+
+_WRAPPERS: Final[tuple[tuple[type, type[Held]], ...]] = (
+    (Iterator, _HeldIterator),
+    (AsyncIterator, _HeldAsyncIterator),
+    (AbstractContextManager, _HeldBlock),
+    (AbstractAsyncContextManager, _HeldAsyncBlock),
+)
+
+
+@cache
+def _combine(wrappers: tuple[type[Held], ...]) -> type[Held]:
+    """Return a class with only a result's protocols, because frameworks dispatch on them."""
+    return type("Held", wrappers, {})

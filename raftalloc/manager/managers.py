@@ -3,7 +3,7 @@
 The two share a module because each can create the other.
 
 Example:
-    async with ResourceManager() as manager:  # Embedded replica.
+    async with ResourceManager() as manager:  # Your cluster, or else an embedded replica.
         await manager.start_resource_tracking()  # Register this machine as a node.
         async with manager.acquire(cpu=1, memory="2Gi", agent_id="analyzer_01", local=True):
             ...
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, 
 
 from raftalloc.client.client import TIMEOUT_S
 from raftalloc.client.handles.allocation import discard
+from raftalloc.client.handles.reservation import discard_reservation
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
@@ -33,6 +34,7 @@ from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.copies import restore_copy
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
+from raftalloc.manager.holds import blocking_request
 from raftalloc.manager.pools import PoolMixin
 from raftalloc.manager.quotas import QuotaMixin
 from raftalloc.manager.rate_limits import RateLimitMixin
@@ -132,12 +134,17 @@ def _blocking(
 
 def _blocking_reservation(
     method: Callable[Concatenate[ResourceManager, P], Coroutine[Any, Any, Reservation]],
+    *,
+    books: bool = False,
 ) -> Callable[Concatenate[SyncResourceManager, P], SyncReservation]:
     """Wrap a method like `_blocking`, converting its result to a `SyncReservation`."""
 
     @functools.wraps(method)
     def call(self: SyncResourceManager, /, *args: P.args, **kwargs: P.kwargs) -> SyncReservation:
-        return SyncReservation(self, _blocking(method)(self, *args, **kwargs))
+        rollbacks = self.asynchronous._connect().background.rollbacks
+        undo = functools.partial(discard_reservation, rollbacks) if books else None
+        coroutine = getattr(self.asynchronous, method.__name__)(*args, **kwargs)
+        return SyncReservation(self, self._run(coroutine, undo))
 
     return call
 
@@ -263,7 +270,7 @@ class SyncResourceManager:
     apply_config = _blocking(ResourceManager.apply_config)
     trigger_reservations = _blocking(ResourceManager.trigger_reservations)
     get_reservation = _blocking_reservation(ResourceManager.get_reservation)
-    reserve_resources = _blocking_reservation(ResourceManager.reserve_resources)
+    reserve_resources = _blocking_reservation(ResourceManager.reserve_resources, books=True)
 
     def initialize(self) -> None:
         """Connect now rather than on first use. See `ResourceManager.initialize`."""
@@ -330,9 +337,10 @@ class SyncResourceManager:
         self, requests: Sequence[ResourceRequest], *, largest_first: bool = False
     ) -> list[SyncAllocation]:
         """Submit several requests concurrently. See `ResourceManager.allocate_many`."""
-        allocations = self._run(
-            self.asynchronous.allocate_many(requests, largest_first=largest_first), discard_all
-        )
+        with blocking_request():
+            allocations = self._run(
+                self.asynchronous.allocate_many(requests, largest_first=largest_first), discard_all
+            )
         return [SyncAllocation(self, allocation) for allocation in allocations]
 
     def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:
@@ -403,7 +411,8 @@ class SyncResourceManager:
         self.close()
 
     def _allocate(self, coroutine: Coroutine[Any, Any, Allocation]) -> SyncAllocation:
-        return SyncAllocation(self, self._run(coroutine, discard))
+        with blocking_request():
+            return SyncAllocation(self, self._run(coroutine, discard))
 
     def _run(
         self,

@@ -198,7 +198,7 @@ class SchedulingMixin(ManagerBase):
             tentative=tentative,
         )
         try:
-            response = await self.client.reservations.reserve(message)
+            response = await self._session().reserve(message)
         except Rejected as error:
             return Reservation(self.client, None, Refusal.of_error(error))
         reservation = Reservation(self.client, response.reservation)

@@ -42,9 +42,10 @@ from raftalloc.errors import (
 from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from raftalloc.client.batching.columns import Operation, Row
+    from raftalloc.client.rpc.receipts import Receipt
     from raftalloc.client.rpc.retry import Caller
     from raftalloc.tracing.spans import Span
 
@@ -73,6 +74,7 @@ class _Call:
     future: asyncio.Future[Any]
     arrival: int
     delay: float
+    receipt: Receipt | None = None
     span: Span | None = None
 
 
@@ -108,6 +110,7 @@ class WriteBatcher:
         *,
         timeout: float | None = None,
         delay: float = 0,
+        receipts: Sequence[Receipt | None] = (),
     ) -> Response:
         """Send a write like `Caller.write`, in a batch if it is eligible."""
         caller = self._caller
@@ -118,12 +121,16 @@ class WriteBatcher:
             or request.HasField("idempotency")
             or not is_batchable(request)
         ):
-            return await caller.write(method, request, response_type, timeout=timeout, delay=delay)
+            return await caller.write(
+                method, request, response_type, timeout=timeout, delay=delay, receipts=receipts
+            )
         deadline = now + (caller.timeout if timeout is None else check_timeout(timeout))
         future = loop.create_future()
         call = _Call(
             method, to_row(request), response_type, deadline, future, next(self._arrivals), delay
         )
+        if receipts:
+            (call.receipt,) = receipts
         self._lanes[rank_write(request)].append(call)
         if self._timer is None or deadline < self._timer.when():
             self._arm_timer(deadline)
@@ -185,6 +192,10 @@ class WriteBatcher:
             batch = _Batch(calls, rank, max(call.deadline for call in calls))
             task = asyncio.create_task(self._send_traced(batch), name="batch")
             self._batches[task] = batch
+            for call in calls:
+                if call.receipt is not None:
+                    call.receipt.sender = task
+                    call.receipt.shares_sender = len(calls) > 1
             task.add_done_callback(self._on_batch_done)
 
     def _on_batch_done(self, task: asyncio.Task[None]) -> None:
@@ -216,6 +227,7 @@ class WriteBatcher:
                 allocator_pb2.ApplyResponse,
                 timeout=_seconds_until(batch.deadline),
                 delay=calls[0].delay and min(call.delay for call in calls),
+                receipts=[call.receipt for call in calls],
             )
             results = unpack_rows(forms, packed.form[:], response, _ERROR_SOURCE)
         except (UnknownMethod, InvalidRequest, Forbidden) as error:
@@ -232,8 +244,8 @@ class WriteBatcher:
             for call, result in zip(calls, results, strict=True):
                 if isinstance(result, RaftallocError):
                     _fail(call, result)
-                elif not call.future.done():
-                    call.future.set_result(result)
+                else:
+                    _succeed(call, result)
 
     async def _send_single(self, call: _Call) -> None:
         try:
@@ -243,12 +255,12 @@ class WriteBatcher:
                 call.response_type,
                 timeout=_seconds_until(call.deadline),
                 delay=call.delay,
+                receipts=[call.receipt],
             )
         except RaftallocError as error:
             _fail(call, error)
         else:
-            if not call.future.done():
-                call.future.set_result(result)
+            _succeed(call, result)
 
     def _arm_timer(self, deadline: float) -> None:
         """Schedule a deadline check, unless an earlier one is pending."""
@@ -264,13 +276,13 @@ class WriteBatcher:
         """
         self._timer = None
         now = asyncio.get_running_loop().time()
+        unanswered = self._caller.with_remedy("timed out waiting for a response")
+        unsent = self._caller.with_remedy("timed out before the request was sent")
         for batch in self._batches.values():
             if batch.deadline > now:
-                self._expire_calls(
-                    batch.calls, now, OutcomeUnknown("timed out waiting for a response")
-                )
+                self._expire_calls(batch.calls, now, OutcomeUnknown(unanswered))
         for lane in self._lanes.values():
-            self._expire_calls(lane, now, Unavailable("timed out before the request was sent"))
+            self._expire_calls(lane, now, Unavailable(unsent))
 
     def _expire_calls(self, calls: Iterable[_Call], now: float, error: RaftallocError) -> None:
         for call in calls:
@@ -284,6 +296,13 @@ class WriteBatcher:
 
 def _seconds_until(deadline: float) -> float:
     return max(deadline - asyncio.get_running_loop().time(), 0.001)
+
+
+def _succeed(call: _Call, response: Message) -> None:
+    if call.receipt is not None:
+        call.receipt.response = response
+    if not call.future.done():
+        call.future.set_result(response)
 
 
 def _fail(call: _Call, error: RaftallocError) -> None:

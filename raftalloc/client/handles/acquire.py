@@ -1,8 +1,8 @@
-"""Submit an allocation request and wait for its outcome, cleaning up on cancellation.
+"""Submit an allocation request and wait for its outcome, rolling it back on any failure.
 
 The server returns `Queued` immediately, and a long poll delivers the grant. With an older replica or
 many pending requests, the client watches events instead and then lists the members. On timeout,
-pending members are cancelled. If the calling task is cancelled, granted members are also released.
+pending members are cancelled. If the call fails or is cancelled, granted members are also released.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, notices_pb2, types_pb2
-from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S, CleanupTasks, build_release_request
+from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.keepalive import (
     TIMEOUT_S_MIN,
     build_renew_request,
@@ -23,7 +23,11 @@ from raftalloc.client.handles.keepalive import (
 )
 from raftalloc.client.handles.long_waits import WaitReporter
 from raftalloc.client.handles.monitor import FALLBACK_POLLS, POLL_INTERVAL_S
+from raftalloc.client.handles.pending import live_members, queued_part, withdraw
+from raftalloc.client.handles.rollback import Rollbacks, wait_for_rollbacks
 from raftalloc.client.model.results import Refusal
+from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import (
@@ -37,9 +41,11 @@ from raftalloc.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
+    from collections.abc import Callable
 
     from raftalloc.client.client import Client
+
+    OnQueued = Callable[[allocator_pb2.Queued], None]
 
 _RENEWS_WAIT_FIELD: Final = f"field {allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER}"
 """The field of the error with which a server before 0.3.0 rejects `renews_wait`."""
@@ -49,11 +55,12 @@ LONG_POLLS_MAX: Final = 64
 LONG_POLL_MS: Final = 1_800_000
 URGENT_TTL_MS: Final = 20_000
 """A shorter lease could expire before a dead connection is noticed at the usual pace."""
+SHORTAGES: Final = ("NO_CAPACITY", "QUOTA_EXCEEDED", "RESERVATION_EXHAUSTED")
 GRANTED: Final = "Granted"
 WITHDRAWN: Final = "Withdrawn"
 CANCELLED: Final = "CANCELLED"
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
-_GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", LEASE_EXPIRED)
+
 
 _log = logging.getLogger(__name__)
 
@@ -72,10 +79,11 @@ class Decision:
 class Acquirer:
     """Submits allocation requests and waits for queued grants."""
 
-    def __init__(self, client: Client, *, urgent: bool = False) -> None:
+    def __init__(self, client: Client, rollbacks: Rollbacks, *, urgent: bool = False) -> None:
         self._client = client
         self._is_urgent = urgent
-        self.cleanups = CleanupTasks()
+        self._rollbacks = rollbacks
+        self._open: dict[Receipt, allocator_pb2.AllocateRequest] = {}
         self._old_server_until = 0.0
         self._long_polls = 0
         self._reporter = WaitReporter(client)
@@ -83,40 +91,80 @@ class Acquirer:
     async def acquire(
         self,
         request: allocator_pb2.AllocateRequest,
-        sent: Awaitable[allocator_pb2.AllocateResponse] | None = None,
+        sent: Receipt | None = None,
+        on_queued: OnQueued | None = None,
     ) -> Decision:
         """Return the outcome, queueing for at most `request.wait_ms`.
 
-        Rejections are returned in the decision. Client errors propagate. Pass the response as
-        `sent` if the request was already submitted in a batch.
+        Rejections are returned in the decision. Client errors propagate. Pass `sent` if the request
+        was already submitted in a batch.
         """
-        call = asyncio.ensure_future(sent or self._send(request))
+        receipt = sent or Receipt()
+        self._open[receipt] = request
         try:
-            response = await asyncio.shield(call)
-            if response.WhichOneof("outcome") == "rejected":
-                refusal = Refusal.of(response.rejected)
-                return Decision((), refusal, 0.0, response.index, response.replayed)
-            queued = _queued_part(response)
-            if queued is None:
-                granted = tuple(response.granted.allocations)
-                return Decision(granted, None, 0.0, response.index, response.replayed)
-            decision = await self._await_outcome(request, response, queued)
-            return replace(decision, replayed=response.replayed)
+            decision = await self._decide(request, receipt, on_queued)
         except asyncio.CancelledError:
-            await self.cleanups.run(self._roll_back(call, request.agent_id))
+            # With a caller's key, this only ends a wait: no receipt marks such a write as unknown.
+            if self._open.pop(receipt, None) is not None:
+                rollback = self._rollbacks.undo_request(request, receipt)
+                await wait_for_rollbacks([rollback], CANCEL_GRACE_S)
             raise
+        except BaseException:
+            if self._open.pop(receipt, None) is not None and not request.idempotency.key:
+                self._rollbacks.undo_request(request, receipt)
+            raise
+        if self._open.pop(receipt, None) is None:
+            raise closed_error()
+        return decision
 
-    async def _send(self, request: allocator_pb2.AllocateRequest) -> allocator_pb2.AllocateResponse:
+    def abandon_queued(self) -> None:
+        """Roll back the requests that callers still wait for, before the client closes."""
+        for receipt in [each for each in self._open if each.response is not None]:
+            self._rollbacks.undo_request(self._open.pop(receipt), receipt)
+
+    async def _decide(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, on_queued: OnQueued | None
+    ) -> Decision:
+        if receipt.sender is None:
+            await self._submit(request, receipt)
+        else:
+            await asyncio.shield(receipt.sender)
+        response = receipt.response
+        if response.WhichOneof("outcome") == "rejected":
+            refusal = Refusal.of(response.rejected)
+            return Decision((), refusal, 0.0, response.index, response.replayed)
+        queued = queued_part(response)
+        if queued is None:
+            granted = tuple(response.granted.allocations)
+            return Decision(granted, None, 0.0, response.index, response.replayed)
+        if on_queued is not None:
+            on_queued(queued)
+        decision = await self._await_outcome(request, response, queued)
+        return replace(decision, replayed=response.replayed)
+
+    async def _submit(self, request: allocator_pb2.AllocateRequest, receipt: Receipt) -> None:
+        """Send a request, and once more if the grant of a failed call may have been in its way."""
+        follows_failure = bool(self._rollbacks.running) and not request.idempotency.key
+        response = await self._send(request, receipt)
+        if follows_failure and response.rejected.code in SHORTAGES:
+            receipt.response = None
+            await wait_for_rollbacks(self._rollbacks.running.copy(), CLEANUP_TIMEOUT_S)
+            response = await self._send(request, receipt)
+        receipt.response = response
+
+    async def _send(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt
+    ) -> allocator_pb2.AllocateResponse:
         """Submit a request, without `renews_wait` if the server is too old for it."""
         if request.renews_wait and loop_time() >= self._old_server_until:
             try:
-                return await self._client.allocator.allocate(request)
+                return await self._client.allocator.allocate(request, _receipt=receipt)
             except InvalidRequest as error:
                 if not error.field.endswith(_RENEWS_WAIT_FIELD):
                     raise
             self._old_server_until = loop_time() + _OLD_SERVER_RECHECK_S
         request.renews_wait = False
-        return await self._client.allocator.allocate(request)
+        return await self._client.allocator.allocate(request, _receipt=receipt)
 
     async def _await_outcome(
         self,
@@ -136,12 +184,12 @@ class Acquirer:
             async with asyncio.timeout(request.wait_ms / 1000):
                 allocations = await self._wait_for_grant(request, queued, response)
         except TimeoutError:
-            cancel_index = await self._withdraw(queued.request_id, request.agent_id)
+            cancel_index = await withdraw(self._client, queued.request_id, request.agent_id)
         finally:
             renewals.cancel()
             report.cancel()
         if allocations is None:
-            allocations = await self._live_members(queued.request_id, request.agent_id)
+            allocations = await live_members(self._client, queued.request_id, request.agent_id)
         waited = loop_time() - started_at
         if len(allocations) >= max(request.count, 1):
             return Decision(allocations, None, waited, allocations[0].index)
@@ -173,7 +221,7 @@ class Acquirer:
                     )
             if has_early_members:
                 with contextlib.suppress(RaftallocError):  # The final List shows what has ended.
-                    members = await self._live_members(queued.request_id, request.agent_id)
+                    members = await live_members(self._client, queued.request_id, request.agent_id)
                     await asyncio.gather(*map(allocator.renew, map(build_renew_request, members)))
 
     async def _wait_for_grant(
@@ -245,25 +293,6 @@ class Acquirer:
             except (Unavailable, OutcomeUnknown) as error:
                 _log.warning("still waiting for request %d: %s", queued.request_id, error)
 
-    async def _withdraw(self, request_id: int, agent_id: str) -> int:
-        """Cancel pending members. Return the log index, or 0 if none were pending."""
-        cancel = allocator_pb2.CancelRequest(request_id=request_id, agent_id=agent_id)
-        try:
-            return (await self._client.allocator.cancel(cancel)).index
-        except Rejected as error:
-            if error.code not in _GONE_CODES:
-                raise
-            return 0
-
-    async def _live_members(
-        self, request_id: int, agent_id: str
-    ) -> tuple[types_pb2.Allocation, ...]:
-        """List the request's live allocations in ID order."""
-        request = allocator_pb2.ListRequest(
-            request_id=request_id, agent_id=agent_id, state=types_pb2.Allocation.STATE_LIVE
-        )
-        return tuple([allocation async for allocation in self._client.allocator.list_all(request)])
-
     async def _look_up(self, request_id: int) -> types_pb2.Allocation:
         """Return the record of a request, which is empty if the server no longer knows it."""
         try:
@@ -271,45 +300,6 @@ class Acquirer:
         except Rejected:
             return types_pb2.Allocation()
         return response.allocation
-
-    async def _roll_back(
-        self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
-    ) -> None:
-        """Cancel pending members and release granted ones, within `CLEANUP_TIMEOUT_S`."""
-        try:
-            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-                response = await call
-                queued = _queued_part(response)
-                allocations = tuple(response.granted.allocations)
-                if queued is not None:
-                    await self._withdraw(queued.request_id, agent_id)
-                    allocations = await self._live_members(queued.request_id, agent_id)
-                for allocation in allocations:
-                    await self._release(allocation)
-        except (RaftallocError, TimeoutError) as error:
-            _log.warning(
-                "could not clean up a cancelled request of agent %s: %s; any granted resources "
-                "remain allocated until their lease or duration ends",
-                agent_id,
-                str(error) or "timed out",
-            )
-
-    async def _release(self, allocation: types_pb2.Allocation) -> None:
-        """Release an allocation, unless it has already ended."""
-        try:
-            await self._client.allocator.release(build_release_request(allocation))
-        except Rejected as error:
-            if error.code not in _GONE_CODES:
-                raise
-
-
-def _queued_part(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
-    """Return the pending part of a fully or partly queued request, or None."""
-    if response.WhichOneof("outcome") == "queued":
-        return response.queued
-    if response.granted.HasField("queued"):
-        return response.granted.queued
-    return None
 
 
 def _concerns_request(event: events_pb2.Event, request_id: int) -> bool:

@@ -6,10 +6,11 @@ import asyncio
 import functools
 import logging
 from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from raftalloc.api.v1 import allocator_pb2, analytics_pb2, types_pb2
-from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S, CleanupTasks
+from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CleanupTasks
 from raftalloc.client.handles.granted_rates import GrantedRates
 from raftalloc.client.handles.nesting import enter_block
 from raftalloc.client.handles.reactions import LossGuard, NoticeCallback, on_this_loop
@@ -21,7 +22,14 @@ from raftalloc.client.handles.tracking import (
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
+from raftalloc.errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    RaftallocError,
+    Rejected,
+    ReplicaFailed,
+    Unavailable,
+)
 from raftalloc.values.quantities import Amount, parse_limits, parse_resources, vector_to_whole_units
 from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
@@ -37,6 +45,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.cards import CardReader
     from raftalloc.client.handles.keepalive import KeepAlive
     from raftalloc.client.handles.monitor import AllocationMonitor
+    from raftalloc.client.handles.rollback import Rollbacks
     from raftalloc.client.rpc.loop_thread import LoopThread
     from raftalloc.client.throttle.limiter import RateLimiter
     from raftalloc.client.throttle.registry import LimiterRegistry
@@ -69,6 +78,7 @@ class HandleOwner(Protocol):
     monitor: AllocationMonitor
     limiters: LimiterRegistry
     cleanups: CleanupTasks
+    rollbacks: Rollbacks
     thread: LoopThread | None
     acquired: weakref.WeakSet[Allocation]
 
@@ -458,7 +468,7 @@ class Allocation:
     async def release(self) -> None:
         """Release every member. Does nothing if not granted or already released.
 
-        The release continues in the background if the caller is cancelled.
+        The release continues in the background if the caller is cancelled or the cluster is down.
 
         Raises:
             Rejected: The cluster had already ended a member (LEASE_EXPIRED, ALREADY_ENDED). The
@@ -502,7 +512,11 @@ class Allocation:
         traceback: TracebackType | None,
     ) -> None:
         reports_loss = self._guard is not None and self._guard.exit(error)
-        if self._releases_on_exit:
+        if self._releases_on_exit and isinstance(
+            error, (asyncio.CancelledError, KeyboardInterrupt)
+        ):
+            await discard(self)
+        elif self._releases_on_exit:
             await self._release_on_exit()
         if self._guard is not None and reports_loss:
             self._guard.raise_if_lost()
@@ -558,8 +572,20 @@ class Allocation:
                         await member._tracker.release()
             except Rejected as error:
                 first_error = first_error or error
+            except (Unavailable, OutcomeUnknown, ReplicaFailed, asyncio.CancelledError):
+                self._release_in_background()
+                raise
         if first_error is not None:
             raise first_error
+
+    def _release_in_background(self) -> None:
+        for member in self.members:
+            member._rates.stop()
+        for tracker in self._trackers:
+            if not (tracker.released or tracker.is_rolling_back):
+                tracker.is_rolling_back = True
+                for message in filter(None, (tracker.previous, tracker.message)):
+                    self._session.rollbacks.release(message)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""
@@ -605,13 +631,12 @@ class Allocation:
         self._notify_waiters()
 
 
-async def discard(allocation: Allocation) -> None:
-    """Release an allocation during cleanup, which must neither fail nor take long."""
+async def discard(allocation: Allocation, timeout: float = CANCEL_GRACE_S) -> None:
+    """Release an allocation without raising. After `timeout` seconds, that continues unobserved."""
     try:
-        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-            await allocation.release()
-    except (RaftallocError, TimeoutError) as error:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await allocation.release()
+    except RaftallocError as error:
         if not (isinstance(error, Rejected) and error.code in ENDED_CODES):
-            _log.warning(
-                "could not release allocation %d: %s", allocation.id, str(error) or "timed out"
-            )
+            _log.warning("could not release allocation %d: %s", allocation.id, error)

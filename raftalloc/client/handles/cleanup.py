@@ -1,4 +1,4 @@
-"""Run releases and rollbacks to completion, whatever happens to their callers."""
+"""Run releases to completion, whatever happens to their callers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
 CLEANUP_TIMEOUT_S: Final = 5.0
-"""Longest time that cleanup may delay a cancelled caller or a closing manager."""
+"""Longest time that cleanup may delay a rejected caller or a closing manager."""
+CANCEL_GRACE_S: Final = 0.5
+"""How long a cancelled caller waits for cleanup, so that a healthy cluster has finished it."""
 
 _log = logging.getLogger(__name__)
 

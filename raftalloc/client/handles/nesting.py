@@ -66,12 +66,18 @@ async def warn_of_deadlock(client: Client, request: allocator_pb2.AllocateReques
 
 
 async def name_deadlock(
-    client: Client, request: allocator_pb2.AllocateRequest, refusal: Refusal
+    client: Client,
+    request: allocator_pb2.AllocateRequest,
+    refusal: Refusal,
+    tokens: Mapping[int, int] | None = None,
 ) -> Refusal | None:
-    """Reword a shortage that would remain if everyone but the caller released, or return None."""
+    """Reword a shortage that would remain if everyone but the caller released, or return None.
+
+    `tokens` names the caller's allocations, which are the enclosing ones by default.
+    """
     is_shortage = refusal.code in ("NO_CAPACITY", "QUOTA_EXCEEDED")
     has_alternatives = request.terms.alternatives or requested_size(request)
-    if not is_shortage or has_alternatives or not (tokens := enclosing_tokens()):
+    if not is_shortage or has_alternatives or not (tokens := tokens or enclosing_tokens()):
         return None
     with suppress(RaftallocError, TimeoutError):  # The plain rejection is still right.
         async with asyncio.timeout(_LOOKUP_TIMEOUT_S):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.client.model.requests import Priority, check_int
 from raftalloc.client.model.reservations import Occurrence
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.numbers import parse_number
 from raftalloc.values.quantities import vector_to_whole_units
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.rollback import Rollbacks
     from raftalloc.client.model.results import Refusal
 
 
@@ -182,3 +184,10 @@ class Reservation:
         if self.success:
             request = reservations_pb2.CancelReservationRequest(id=self.id)
             await self._client.reservations.cancel(request)
+
+
+async def discard_reservation(rollbacks: Rollbacks, reservation: Reservation) -> None:
+    """Cancel a new reservation that its caller missed, unless it can be found by its name."""
+    if reservation.success and not reservation.name:
+        response = reservations_pb2.ReserveResponse(reservation=reservation._message)
+        rollbacks.undo_reservation(reservation.workflow_id, Receipt(response=response))

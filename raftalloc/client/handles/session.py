@@ -8,16 +8,18 @@ from dataclasses import asdict, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
 from raftalloc.client.handles import nesting
 from raftalloc.client.handles.acquire import LEASE_EXPIRED, Acquirer, Decision
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cards import CardReader
-from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CLEANUP_TIMEOUT_S, CleanupTasks
 from raftalloc.client.handles.holders import name_holders, record_own
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.monitor import AllocationMonitor
+from raftalloc.client.handles.rollback import Rollbacks, wait_for_rollbacks
 from raftalloc.client.model.results import Refusal
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.throttle.registry import LimiterRegistry
 from raftalloc.errors import Rejected
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Coroutine, Iterable, Sequence
 
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.acquire import OnQueued
     from raftalloc.client.rpc.loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -45,10 +48,12 @@ class Session:
         timeout: float,
         thread: LoopThread | None = None,
         urgent: bool = False,
+        rollbacks: Rollbacks | None = None,
     ) -> None:
         """Pass `thread` if it runs the current loop, to make handles usable from any loop.
 
         With `urgent`, a queued request notices a dead connection within 2 s instead of 10 s.
+        Pass the `rollbacks` of a session that outlives this one, if there is one.
         """
         self.client = client
         self.keep_alive = KeepAlive(
@@ -60,8 +65,11 @@ class Session:
         self.thread = thread
         self.acquired: weakref.WeakSet[Allocation] = weakref.WeakSet()
         """The handles that `aclose` releases. The monitor references those that are still held."""
-        self._acquirer = Acquirer(client, urgent=urgent)
-        self.cleanups = self._acquirer.cleanups
+        self._timeout = timeout
+        self._owns_rollbacks = rollbacks is None
+        self.rollbacks = rollbacks or Rollbacks(client)
+        self._acquirer = Acquirer(client, self.rollbacks, urgent=urgent)
+        self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()
         self._next_holder_lookup = 0.0
 
@@ -72,10 +80,12 @@ class Session:
     async def allocate(
         self,
         request: allocator_pb2.AllocateRequest,
-        sent: Awaitable[allocator_pb2.AllocateResponse] | None = None,
+        sent: Receipt | None = None,
+        on_queued: OnQueued | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        allocation = self._to_handle(await self._decide(request, sent, always_name_holders=False))
+        decision = await self._decide(request, sent, on_queued, always_name_holders=False)
+        allocation = self._to_handle(decision)
         try:
             await allocation._read_cards()
         except BaseException:
@@ -96,16 +106,42 @@ class Session:
     ) -> list[Allocation]:
         """Submit requests as one batch for the server to order, and return their handles."""
         message = allocator_pb2.AllocateBatchRequest(requests=requests, largest_first=True)
+        receipts = [Receipt() for _ in requests]
+
+        async def send() -> None:
+            batch = await self.client.allocator.allocate_batch(message, _receipts=receipts)
+            for receipt, response in zip(receipts, batch.responses, strict=True):
+                receipt.response = response
+
         # Sent on first use, when every request is ready to roll itself back if cancelled.
-        send = cache(lambda: asyncio.ensure_future(self.client.allocator.allocate_batch(message)))
+        @cache
+        def start_sender() -> asyncio.Task[None]:
+            sender = asyncio.create_task(send())
+            # Once the callers are cancelled, nothing else retrieves a failure.
+            sender.add_done_callback(lambda _: sender.cancelled() or sender.exception())
+            return sender
 
-        async def get_response(row: int) -> allocator_pb2.AllocateResponse:
-            return (await asyncio.shield(send())).responses[row]
+        async def allocate(request: allocator_pb2.AllocateRequest, receipt: Receipt) -> Allocation:
+            receipt.sender = start_sender()
+            return await self.allocate(request, receipt)
 
-        async def allocate(row: int) -> Allocation:
-            return await self.allocate(requests[row], get_response(row))
+        return await self.gather(map(allocate, requests, receipts))
 
-        return await self.gather(map(allocate, range(len(requests))))
+    async def reserve(
+        self, request: reservations_pb2.ReserveRequest
+    ) -> reservations_pb2.ReserveResponse:
+        """Book a reservation, and cancel it if the call fails."""
+        if request.name:  # The name is the caller's key, and may be that of an earlier booking.
+            return await self.client.reservations.reserve(request)
+        receipt = Receipt()
+        try:
+            return await self.client.reservations.reserve(request, _receipt=receipt)
+        except BaseException as error:
+            if receipt.is_unknown:
+                rollback = self.rollbacks.undo_reservation(request.workflow_id, receipt)
+                if isinstance(error, asyncio.CancelledError):
+                    await wait_for_rollbacks([rollback], CANCEL_GRACE_S)
+            raise
 
     async def gather(self, calls: Iterable[Awaitable[Allocation]]) -> list[Allocation]:
         """Await allocations concurrently. If one raises, withdraw or release the others."""
@@ -121,15 +157,20 @@ class Session:
             await self.cleanups.run(_abandon(tasks))
             raise
 
-    async def acquire(self, request: allocator_pb2.AllocateRequest) -> Allocation:
+    async def acquire(
+        self, request: allocator_pb2.AllocateRequest, on_queued: OnQueued | None = None
+    ) -> Allocation:
         """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing."""
-        decision = await self._decide_with_lease(request)
+        decision = await self._decide_with_lease(request, on_queued)
         allocation = self._to_handle(decision)
         try:
             _check_grant(request, decision)
             if decision.replayed and request.lease_ttl_ms:
                 await allocation.renew()  # The first attempt's lease may be about to expire.
             await allocation._read_cards()
+        except Rejected:
+            await discard(allocation, CLEANUP_TIMEOUT_S)
+            raise
         except BaseException:
             await discard(allocation)
             raise
@@ -155,15 +196,20 @@ class Session:
         try:
             if pending := [task for task in self._pending if task.cancel()]:
                 await asyncio.wait(pending)
-            releases = (discard(allocation) for allocation in list(self.acquired))
-            await asyncio.gather(self.cleanups.wait(CLEANUP_TIMEOUT_S), *releases)
+            self._acquirer.abandon_queued()
+            endings = [discard(each, CLEANUP_TIMEOUT_S) for each in list(self.acquired)]
+            if self._owns_rollbacks:
+                endings.append(self.rollbacks.close(self._timeout))
+            await asyncio.gather(self.cleanups.wait(CLEANUP_TIMEOUT_S), *endings)
             await self.monitor.close()
             await self.keep_alive.close()
             await self.limiters.close()
         finally:
             await self.client.close()
 
-    async def _decide_with_lease(self, request: allocator_pb2.AllocateRequest) -> Decision:
+    async def _decide_with_lease(
+        self, request: allocator_pb2.AllocateRequest, on_queued: OnQueued | None
+    ) -> Decision:
         """Wait under the request's lease, and queue again if it lapsed, as after a suspend."""
         request.renews_wait = bool(request.wait_ms and request.lease_ttl_ms)
         deadline = loop_time() + request.wait_ms / 1000
@@ -173,7 +219,7 @@ class Session:
             warning = asyncio.create_task(nesting.warn_of_deadlock(self.client, request))
         try:
             while True:
-                decision = await self._decide(request, None, always_name_holders=True)
+                decision = await self._decide(request, None, on_queued, always_name_holders=True)
                 has_lapsed = decision.refusal and decision.refusal.code == LEASE_EXPIRED
                 if not has_lapsed or request.idempotency.key:
                     return (
@@ -188,7 +234,8 @@ class Session:
     async def _decide(
         self,
         request: allocator_pb2.AllocateRequest,
-        sent: Awaitable[allocator_pb2.AllocateResponse] | None,
+        sent: Receipt | None,
+        on_queued: OnQueued | None,
         always_name_holders: bool,
     ) -> Decision:
         task = asyncio.current_task()
@@ -196,7 +243,7 @@ class Session:
         if self.thread is not None:  # On any other loop, the task is the application's.
             self._pending.add(task)
         try:
-            decision = await self._acquirer.acquire(request, sent)
+            decision = await self._acquirer.acquire(request, sent, on_queued)
         finally:
             self._pending.discard(task)
         refusal = decision.refusal

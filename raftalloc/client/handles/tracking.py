@@ -95,6 +95,8 @@ class AllocationTracker:
         self.released = False
         self._release_requested = False
         """Set once the holder calls `release`, even if the RPC fails. A later end is not a loss."""
+        self.is_rolling_back = False
+        """Whether a failed release continues in the background."""
         self._has_ended = False
         self.unconfirmed: Rejected | None = None
         """Set while the lease has not been confirmed for a TTL."""
@@ -225,7 +227,7 @@ class AllocationTracker:
             allocation = await self._get_or_placeholder(self.message.id)
             self.released = True
             replacement = allocation.replacement_id
-            if not replacement:
+            if not (replacement or self.is_rolling_back):
                 self._on_loss(_loss_error(allocation, error))
                 raise
         self.released = True

@@ -40,6 +40,7 @@ from raftalloc.client.rpc.idempotency import (
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S, URGENT_PING_AFTER_S
+from raftalloc.client.rpc.receipts import Receipt, mark_unknown
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
 from raftalloc.client.rpc.status import (
     DELAY,
@@ -67,7 +68,7 @@ from raftalloc.errors import (
 from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from raftalloc.client.rpc.routing import Router
 
@@ -111,6 +112,7 @@ class _RetryState:
     sheds: int = 0
     """Attempts refused before they were proposed. Only those carry a retry delay."""
     maybe_applied: bool = False
+    awaits_response: bool = False
     hostname_mismatches: int = 0
     """Consecutive attempts that failed TLS hostname verification."""
     last_error: RaftallocError | None = None
@@ -142,6 +144,7 @@ class Caller:
         self.sessions = SessionPool(self._open_session, loop_time)
         self._open_session_state: _RetryState | None = None
         self._long_polls: dict[str, set[asyncio.Timeout]] = {}
+        self.find_outage_remedy: Callable[[], str] = lambda: ""
         self.faults = 0
         """Total failed attempts, retried or not."""
         self.shed_at = float("-inf")
@@ -190,10 +193,12 @@ class Caller:
         *,
         timeout: float | None = None,
         delay: float = 0,
+        receipts: Sequence[Receipt | None] = (),
     ) -> Response:
         """Send a write that is applied at most once, keeping any caller-supplied idempotency.
 
         The cluster may hold it back for `delay` seconds, to handle it together with other calls.
+        `receipts` has an entry for each row without an idempotency of its own.
         """
         state = self._new_retry_state(method, timeout, is_write=True)
         state.delay = delay
@@ -201,8 +206,10 @@ class Caller:
             outgoing = type(request)()
             outgoing.CopyFrom(request)
             sequence_ranges = await self._assign_before_deadline(state, outgoing)
+            is_settled = False
             try:
                 response = await self._call_with_retries(state, outgoing, response_type)
+                is_settled = True
                 if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
                     return response
             except _Shed as shed:
@@ -210,12 +217,14 @@ class Caller:
                 self.sessions.release(*sequence_ranges)
                 await self.wait_to_retry(shed.error, state.attempts - 1, state.deadline)
                 if loop_time() >= state.deadline:
-                    raise _exhausted_error(state) from None
+                    raise self._exhausted_error(state) from None
                 continue
             except Rejected as error:
+                is_settled = True
                 if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
                     raise
             except (Forbidden, Unauthenticated, InvalidRequest) as error:
+                state.awaits_response = False
                 if state.maybe_applied:
                     raise OutcomeUnknown(
                         f"{method}: the retry was rejected ({error}), "
@@ -226,6 +235,8 @@ class Caller:
                 self.sessions.has_rules_4 = False
                 continue
             finally:
+                if not is_settled and (state.maybe_applied or state.awaits_response):
+                    mark_unknown(receipts, sequence_ranges, self.sessions)
                 self.sessions.release(*sequence_ranges)
             # The session is gone and no attempt can have been applied, so retry in a new session.
             for sequence_range in sequence_ranges:
@@ -261,7 +272,8 @@ class Caller:
                     failures = 0
                     failed_at = loop_time()
                 if loop_time() - failed_at >= (self._timeout if timeout is None else timeout):
-                    raise Unavailable(f"gave up after {failures + 1} attempts: {error}") from error
+                    message = f"gave up after {failures + 1} attempts: {error}"
+                    raise Unavailable(self.with_remedy(message)) from error
             await long_poll_backoff(failures)
             failures += 1
 
@@ -345,8 +357,8 @@ class Caller:
                 if not address and is_extra:
                     continue  # A reported leader or a removed endpoint was tried in addition.
                 if not retries_left:
-                    if is_unknown:
-                        raise Unavailable(str(error)) from error
+                    if is_unknown or type(error) is Unavailable:
+                        raise Unavailable(self.with_remedy(str(error))) from error
                     raise
                 retries_left -= 1
                 continue
@@ -413,7 +425,7 @@ class Caller:
             async with asyncio.timeout_at(state.deadline):
                 return await self.sessions.acquire_ranges(count)
         except TimeoutError as error:
-            raise _exhausted_error(self._open_session_state or state) from error
+            raise self._exhausted_error(self._open_session_state or state) from error
 
     async def close_sessions(self, session_ids: Sequence[int]) -> None:
         """Try to close sessions within `CLOSE_TIMEOUT_S`. Those that remain expire by themselves."""
@@ -478,11 +490,12 @@ class Caller:
         while True:
             remaining_s = state.deadline - loop_time()
             if remaining_s <= 0:
-                raise _exhausted_error(state)
+                raise self._exhausted_error(state)
             address = state.address or (self._router.pick_any() if stale else self._router.pick())
             seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
             options = ((DELAY, str(0 if state.attempts else state.delay)),) if state.delay else ()
             state.attempts += 1
+            state.awaits_response = True
             try:
                 if state.address:
                     response, trailing = await self._send_to(
@@ -522,6 +535,7 @@ class Caller:
         round_size = len(self._router.endpoints)
         not_applied = isinstance(error, (Unavailable, UnknownMethod))
         state.maybe_applied |= state.is_write and not not_applied
+        state.awaits_response = False
         state.last_error = error
         self.record_failure(address, error)
         state.hostname_mismatches = (
@@ -529,14 +543,14 @@ class Caller:
         )
         if state.hostname_mismatches >= round_size:
             if state.maybe_applied:
-                raise _exhausted_error(state) from error
+                raise self._exhausted_error(state) from error
             raise error
         if isinstance(error, ReplicaFailed) and state.attempts >= round_size:
             if isinstance(error, UnknownMethod) and state.maybe_applied:
-                raise _exhausted_error(state) from error
+                raise self._exhausted_error(state) from error
             raise error
         if _confirm_outage(state, error) and state.attempts >= round_size:
-            raise _exhausted_error(state, "the cluster has no quorum; ") from error
+            raise self._exhausted_error(state, "the cluster has no quorum; ") from error
         if isinstance(error, Overloaded):
             state.sheds += bool(error.retry_after)
             if state.is_write and state.sheds == state.attempts:
@@ -551,6 +565,23 @@ class Caller:
                 await asyncio.sleep(min(pause_s, state.deadline - loop_time()))
             else:
                 await self.backoff(count)
+
+    def with_remedy(self, message: str) -> str:
+        """Add the remedy for an outage, if one is known, to the message of a failed call."""
+        remedy = self.find_outage_remedy()
+        return f"{message}; {remedy}" if remedy else message
+
+    def _exhausted_error(self, state: _RetryState, cause: str = "") -> RaftallocError:
+        """Build the error for a call that has exhausted its retries."""
+        name = state.method.removeprefix("/raftalloc.api.v1.")
+        summary = f"{name}: {cause}gave up after {state.attempts} attempts"
+        last = f"; last error: {state.last_error}" if state.last_error is not None else ""
+        if state.maybe_applied:
+            message = f"{summary}, one of which may have been applied{last}"
+            return OutcomeUnknown(self.with_remedy(message))
+        if isinstance(state.last_error, Overloaded):
+            return Overloaded(summary + last, retry_after=state.last_error.retry_after)
+        return Unavailable(self.with_remedy(summary + last))
 
     def _new_retry_state(
         self, method: str, timeout: float | None, *, is_write: bool
@@ -607,15 +638,3 @@ def _unknown_field_name(error: InvalidRequest, request: Message) -> str:
     """Return the name of a field that an older server knows only by its number, or an empty string."""
     names = {f"field {field.number}": field.name for field in request.DESCRIPTOR.fields}
     return names.get(error.field, "")
-
-
-def _exhausted_error(state: _RetryState, cause: str = "") -> RaftallocError:
-    """Build the error for a call that has exhausted its retries."""
-    name = state.method.removeprefix("/raftalloc.api.v1.")
-    summary = f"{name}: {cause}gave up after {state.attempts} attempts"
-    last = f"; last error: {state.last_error}" if state.last_error is not None else ""
-    if state.maybe_applied:
-        return OutcomeUnknown(f"{summary}, one of which may have been applied{last}")
-    if isinstance(state.last_error, Overloaded):
-        return Overloaded(summary + last, retry_after=state.last_error.retry_after)
-    return Unavailable(summary + last)

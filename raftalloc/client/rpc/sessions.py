@@ -7,6 +7,7 @@ Invariant: the cluster can still return the outcome of every call that has not b
   numbers only while its oldest call in flight stays inside that window; otherwise another is opened.
 - A call acknowledges only the numbers below the oldest call in flight, and the cluster then drops
   their outcomes. With calls 8 and 10 in flight, call 11 acknowledges 7.
+- A pinned number counts as in flight, until a rollback has learned its outcome.
 - Idle sessions are dropped before the cluster can expire them, and only idle ones are closed.
 """
 
@@ -33,9 +34,10 @@ class _Session:
     next_sequence: int
     used_at: float
     in_flight: dict[int, None] = field(default_factory=dict)
+    pinned: set[int] = field(default_factory=set)
 
     def oldest_unanswered(self) -> int:
-        return next(iter(self.in_flight), self.next_sequence)
+        return min((next(iter(self.in_flight), self.next_sequence), *self.pinned))
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +117,13 @@ class SessionPool:
             if session is not None:
                 session.in_flight.pop(sequence_range.first, None)
 
+    def pin(self, session_id: int, sequence: int) -> Callable[[], None] | None:
+        """Keep a number unacknowledged. Return a function that ends this, from any thread."""
+        if (session := self._sessions.get(session_id)) is None:
+            return None
+        session.pinned.add(sequence)
+        return lambda: session.pinned.discard(sequence)
+
     def forget(self, session: int) -> None:
         """Drop a session that the cluster has expired or evicted."""
         self._sessions.pop(session, None)
@@ -128,7 +137,9 @@ class SessionPool:
         if is_forked_child or not self.has_rules_4:
             return []
         idle = [
-            session.session for session in list(self._sessions.values()) if not session.in_flight
+            session.session
+            for session in list(self._sessions.values())
+            if not (session.in_flight or session.pinned)
         ]
         for session_id in idle:
             self.forget(session_id)

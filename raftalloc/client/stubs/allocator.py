@@ -12,7 +12,9 @@ from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
 from raftalloc.client.gpu_memory import has_size, names_memory, refuse_sizes
+from raftalloc.client.rpc.idempotency import empty_idempotencies
 from raftalloc.client.rpc.newer_terms import TermsCheck
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
 from raftalloc.client.stubs.gpu_nodes import GpuNodes
@@ -52,7 +54,11 @@ class AllocatorService(generated.AllocatorService):
         }
 
     async def allocate(
-        self, request: allocator_pb2.AllocateRequest, *, timeout: float | None = None
+        self,
+        request: allocator_pb2.AllocateRequest,
+        *,
+        timeout: float | None = None,
+        _receipt: Receipt | None = None,
     ) -> allocator_pb2.AllocateResponse:
         """Submit one allocation request.
 
@@ -69,8 +75,14 @@ class AllocatorService(generated.AllocatorService):
         sent = request
         if request.constraints or request.gang:
             sent = await self._gpu_nodes.resolve(request, timeout)
+        if _receipt is not None:
+            _receipt.request = sent
         response = await self._writer.write(
-            self._method("Allocate"), sent, allocator_pb2.AllocateResponse, timeout=timeout
+            self._method("Allocate"),
+            sent,
+            allocator_pb2.AllocateResponse,
+            timeout=timeout,
+            receipts=[_receipt],
         )
         if sent is not request and response.HasField("rejected"):
             self._gpu_nodes.reword(request, response.rejected)
@@ -79,7 +91,11 @@ class AllocatorService(generated.AllocatorService):
         return response
 
     async def allocate_batch(
-        self, request: allocator_pb2.AllocateBatchRequest, *, timeout: float | None = None
+        self,
+        request: allocator_pb2.AllocateBatchRequest,
+        *,
+        timeout: float | None = None,
+        _receipts: Sequence[Receipt] = (),
     ) -> allocator_pb2.AllocateBatchResponse:
         """Submit several requests in one log entry and return an outcome for each."""
         await self._terms.check(request.requests, timeout)
@@ -90,11 +106,14 @@ class AllocatorService(generated.AllocatorService):
             request = copy.copy(request)
             del request.requests[:]
             request.requests.extend(resolved)
+        for receipt, sent in zip(_receipts, request.requests, strict=False):
+            receipt.request = sent
         return await self._caller.write(
             self._method("AllocateBatch"),
             request,
             allocator_pb2.AllocateBatchResponse,
             timeout=timeout,
+            receipts=[each for each in _receipts if empty_idempotencies([each.request])],
         )
 
     async def allocate_many(

@@ -16,6 +16,7 @@ from raftalloc.api.v1 import (
 from raftalloc.client.batching.watch_mux import WatchMultiplexer
 from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.newer_terms import TermsCheck
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.streams import watch
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, background_delay
@@ -221,6 +222,7 @@ class ReservationsService(generated.ReservationsService):
         *,
         timeout: float | None = None,
         as_written: bool = False,
+        _receipt: Receipt | None = None,
     ) -> reservations_pb2.ReserveResponse:
         """Reserve capacity for a time window.
 
@@ -228,7 +230,15 @@ class ReservationsService(generated.ReservationsService):
         smallest card, and is stored unchanged.
         """
         sent = request if as_written else await self._gpu_nodes.resolve(request, timeout)
-        return await super().reserve(sent, timeout=timeout)
+        if _receipt is not None:
+            _receipt.request = sent
+        return await self._caller.write(
+            self._method("Reserve"),
+            sent,
+            reservations_pb2.ReserveResponse,
+            timeout=timeout,
+            receipts=[_receipt],
+        )
 
 
 class SimulationService(generated.SimulationService):

@@ -11,6 +11,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.acquire import Acquirer
+from raftalloc.client.handles.rollback import Rollbacks
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected
 
@@ -111,9 +112,14 @@ def request(wait_ms: int = 5000, count: int = 1) -> allocator_pb2.AllocateReques
     return allocator_pb2.AllocateRequest(agent_id="a", wait_ms=wait_ms, count=count)
 
 
+def build_acquirer(cluster: FakeCluster) -> Acquirer:
+    client = Client(transport=cluster)
+    return Acquirer(client, Rollbacks(client))
+
+
 def acquire(run: Run, cluster: FakeCluster, message: allocator_pb2.AllocateRequest) -> Any:
     async def scenario() -> Any:
-        return await Acquirer(Client(transport=cluster)).acquire(message)
+        return await build_acquirer(cluster).acquire(message)
 
     return run(scenario())
 
@@ -181,7 +187,7 @@ def test_cancellation_before_the_response_releases_the_grant(run: Run) -> None:
             granted=allocator_pb2.Granted(allocations=[allocation(10), allocation(11)])
         )
         cluster.unblocked.clear()
-        task = asyncio.create_task(Acquirer(Client(transport=cluster)).acquire(request()))
+        task = asyncio.create_task(build_acquirer(cluster).acquire(request()))
         await cluster.received.wait()
         task.cancel()
         await asyncio.sleep(0.01)
@@ -198,7 +204,7 @@ def test_cancellation_while_queued_withdraws_and_releases(run: Run) -> None:
     async def scenario() -> None:
         cluster = FakeCluster()
         cluster.live = [allocation(10)]
-        task = asyncio.create_task(Acquirer(Client(transport=cluster)).acquire(request()))
+        task = asyncio.create_task(build_acquirer(cluster).acquire(request()))
         await cluster.watching.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -209,19 +215,22 @@ def test_cancellation_while_queued_withdraws_and_releases(run: Run) -> None:
     run(scenario())
 
 
-def test_failed_cleanup_is_logged_and_does_not_block(
+def test_rollback_that_closing_ends_is_logged(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("raftalloc.client.handles.acquire.CLEANUP_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("raftalloc.client.handles.rollback.CLEANUP_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
         cluster = FakeCluster()
         cluster.unblocked.clear()
-        task = asyncio.create_task(Acquirer(Client(transport=cluster)).acquire(request()))
+        client = Client(transport=cluster)
+        rollbacks = Rollbacks(client)
+        task = asyncio.create_task(Acquirer(client, rollbacks).acquire(request()))
         await cluster.received.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert "could not clean up a cancelled request" in caplog.text
+        await rollbacks.close(0)
+        assert "could not clean up a request of agent a" in caplog.text
 
     run(scenario())

@@ -1,0 +1,55 @@
+"""Keep what is needed to learn a write's outcome after its caller has stopped waiting."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import copy
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Sequence
+
+    from raftalloc.client.rpc.sessions import SequenceRange, SessionPool
+
+
+@dataclass(slots=True, eq=False)
+class Receipt:
+    """One write. Once its sender has ended, it has a response, is unknown, or was not applied."""
+
+    request: Any = None
+    """The request as sent. If the outcome is unknown, any client can send it again to learn that."""
+    response: Any = None
+    is_unknown: bool = False
+    sender: asyncio.Future[Any] | None = None
+    """The task that sends the write, unless the caller does."""
+    shares_sender: bool = True
+    unpin: Callable[[], None] | None = None
+    """Lets the cluster drop an outcome that was unknown."""
+
+    def stop_sending(self) -> concurrent.futures.Future[None]:
+        """Cancel a sender that has no other write. Return a future for the sender's end."""
+        ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+        ended.set_running_or_notify_cancel()
+        if self.sender is None or self.sender.done():
+            ended.set_result(None)
+        else:
+            self.sender.add_done_callback(lambda _: ended.set_result(None))
+            if not self.shares_sender:
+                self.sender.cancel()
+        return ended
+
+
+def mark_unknown(
+    receipts: Sequence[Receipt | None], ranges: Sequence[SequenceRange], sessions: SessionPool
+) -> None:
+    """Give each receipt its row's sequence number, and make the cluster keep that outcome."""
+    numbers = ((each.session, each.first + row) for each in ranges for row in range(each.count))
+    for receipt, (session, sequence) in zip(receipts, numbers, strict=False):
+        if receipt is not None:
+            receipt.request = copy.copy(receipt.request)
+            receipt.request.idempotency.session = session
+            receipt.request.idempotency.sequence = sequence
+            receipt.is_unknown = True
+            receipt.unpin = sessions.pin(session, sequence)

@@ -1,0 +1,220 @@
+"""Keep a request from waiting for resources that only its own caller could release.
+
+The hold of a lazy result gives way. A block cannot, so a decorated function that would stop the
+event loop of that block raises instead. All of this runs on the loop of the request's session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.acquire import SHORTAGES
+from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.holders import find_holders
+from raftalloc.client.handles.nesting import name_deadlock
+from raftalloc.client.model.results import Refusal
+from raftalloc.client.rpc.retry import loop_time
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.manager.holds import Hold, Owner, Use, lazy_holds
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftalloc.client.handles.session import Session
+
+STALL_S: Final = 5.0
+"""How long a request waits for an unused result, or for a future of its own, which may yet end."""
+HANDOVER_S: Final = 1.0
+"""How long a result may stay idle after its task or thread has ended."""
+_FIRST_CHECK_S: Final = 0.05
+_CHECK_INTERVAL_S_MAX: Final = 1.0
+_LOOPS: Final[WeakKeyDictionary[Allocation, asyncio.AbstractEventLoop]] = WeakKeyDictionary()
+"""The event loop on which each grant of `acquire` was requested."""
+
+
+class SelfWaitGuard:
+    """Submits one request. Create it in the caller's context."""
+
+    def __init__(
+        self,
+        session: Session,
+        request: allocator_pb2.AllocateRequest,
+        *,
+        is_decorated: bool = False,
+    ) -> None:
+        self._session = session
+        self._request = request
+        self._is_decorated = is_decorated
+        self._caller = Owner.of_request()
+
+    async def acquire(self) -> Allocation:
+        """Call `Session.acquire`."""
+        while True:
+            try:
+                allocation = await self._submit(self._session.acquire)
+            except Rejected as error:
+                if not await self._make_room(error.code):
+                    raise
+            else:
+                if self._caller.loop is not None:
+                    _LOOPS[allocation] = self._caller.loop
+                return allocation
+
+    async def allocate(self) -> Allocation:
+        """Call `Session.allocate`."""
+        while True:
+            allocation = await self._submit(self._session.allocate)
+            refusal = allocation.refusal
+            if allocation or refusal is None or not await self._make_room(refusal.code):
+                return allocation
+
+    async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
+        if not (self._request.wait_ms and (self._is_decorated or lazy_holds())):
+            return await submit(self._request)
+        watchers: list[asyncio.Task[None]] = []
+
+        def on_queued(queued: allocator_pb2.Queued) -> None:
+            if watchers:  # The earlier request lapsed.
+                watchers.pop().cancel()
+            watchers.append(asyncio.create_task(self._watch(queued, scope)))
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                return await submit(self._request, on_queued=on_queued)
+        except TimeoutError:
+            raise Rejected(
+                "NO_CAPACITY",
+                "deadlock: waiting would block the event loop that must release these resources",
+                field="requires",
+                remedy="decorate an `async def` or an `@asynccontextmanager` instead",
+            ) from None
+        finally:
+            for watcher in watchers:
+                watcher.cancel()
+
+    async def _watch(self, queued: allocator_pb2.Queued, scope: asyncio.Timeout) -> None:
+        """Make room for a pending request, or expire `scope` if it is deadlocked."""
+        question = allocator_pb2.ExplainRequest(request_id=queued.request_id)
+        queued_at = loop_time()
+        interval = _FIRST_CHECK_S
+        while True:
+            await self._suspend_idle(HANDOVER_S)
+            with suppress(RaftallocError):  # The next check asks again.
+                waits_for_futures = loop_time() < queued_at + STALL_S
+                if await self._end_own(question, waits_for_futures=waits_for_futures):
+                    interval = _FIRST_CHECK_S
+                elif await self._blocks_holders(question, Refusal.of(queued.why)):
+                    scope.reschedule(0)
+                    return
+            await asyncio.sleep(interval)
+            interval = min(2 * interval, _CHECK_INTERVAL_S_MAX)
+
+    async def _make_room(self, code: str) -> bool:
+        """Release a hold for a rejected request, and return whether to submit it again."""
+        if code not in SHORTAGES or self._request.idempotency.key or not self._rival_holds():
+            return False
+        self._request.wait_ms = 0  # Its wait, if any, is over.
+        question = allocator_pb2.ExplainRequest(request=self._request)
+        question.request.renews_wait = False
+        return await self._suspend_idle(0) or await self._end_own(question, waits_for_futures=False)
+
+    async def _suspend_idle(self, handover_s: float) -> bool:
+        """Suspend one hold whose result nobody is reading, as in the list of a `gather`."""
+        for hold in self._rival_holds():
+            with hold.lock:
+                is_orphan = hold.owner.has_ended and hold.idle_s >= handover_s
+                is_forgotten = hold.use is Use.UNUSED and hold.idle_s >= STALL_S
+                is_idle = hold.use in (Use.UNUSED, Use.BETWEEN_ITEMS)
+                gives_way = is_idle and (is_orphan or is_forgotten)
+                allocation = hold.give_way(suspend=True) if gives_way else None
+            if allocation is not None:
+                await discard(allocation, CLEANUP_TIMEOUT_S)
+                return True
+        return False
+
+    async def _end_own(
+        self, question: allocator_pb2.ExplainRequest, *, waits_for_futures: bool
+    ) -> bool:
+        """End the caller's oldest hold of a kind that is short."""
+        own = [
+            hold
+            for hold in self._rival_holds()
+            if self._caller.stalls(hold.owner) and not (waits_for_futures and self._may_end(hold))
+        ]
+        short = await self._short_kinds(question) if own else set()
+        for hold in own:
+            # An unused result acquires again at its first use, which a `with` block relies on.
+            if _kinds(hold.allocation) & short and (
+                allocation := hold.give_way(suspend=hold.use is Use.UNUSED)
+            ):
+                await discard(allocation, CLEANUP_TIMEOUT_S)
+                return True
+        return False
+
+    def _may_end(self, hold: Hold) -> bool:
+        """Return whether a hold is for a future that can finish while the caller waits."""
+        needs_caller = self._caller.is_blocked and isinstance(hold.future, asyncio.Future)
+        return hold.future is not None and not needs_caller
+
+    async def _blocks_holders(self, question: allocator_pb2.ExplainRequest, why: Refusal) -> bool:
+        """Return whether the request needs allocations of the event loop that its caller blocks."""
+        caller = self._caller
+        if not (self._is_decorated and caller.is_blocked and caller.loop):
+            return False
+        lazy = [hold.allocation for hold in lazy_holds()]
+        grants = filter(None, (each() for each in _LOOPS.keyrefs()))
+        tokens = {
+            tracker.message.id: tracker.message.fencing_token
+            for each in grants
+            if _LOOPS[each] is caller.loop and each not in lazy and self._is_rival(each)
+            for tracker in each._trackers
+            if tracker.is_held
+        }
+        if not tokens or not (short := await self._short_kinds(question)):
+            return False
+        client = self._session.client
+        # If a quota is short, only the holders that are charged to it matter.
+        quota = ""
+        if why.code == "QUOTA_EXCEEDED":
+            found = await client.allocator.get(allocator_pb2.GetRequest(id=question.request_id))
+            quota = found.allocation.agent_type
+        for kind in short:
+            holders = await find_holders(
+                client, kind, agent_id=self._request.agent_id, agent_type=quota
+            )
+            if holders and all(each.id in tokens for each in holders):
+                return True
+        return await name_deadlock(client, self._request, why, tokens) is not None
+
+    async def _short_kinds(self, question: allocator_pb2.ExplainRequest) -> set[str]:
+        """Return the kinds that keep the request from starting; all of them if no blocker has one."""
+        question.without_estimate = True
+        try:
+            answer = await self._session.client.allocator.explain(question)
+        except InvalidRequest:  # An older server does not know the field.
+            question.without_estimate = False
+            answer = await self._session.client.allocator.explain(question)
+        if answer.verdict != answer.VERDICT_MUST_WAIT:
+            return set()
+        return {each.kind for each in answer.blockers if each.kind} or set(self._request.resources)
+
+    def _rival_holds(self) -> list[Hold]:
+        return [hold for hold in lazy_holds() if self._is_rival(hold.allocation)]
+
+    def _is_rival(self, allocation: Allocation | None) -> bool:
+        """Return whether an allocation holds a requested kind, in the same cluster."""
+        return (
+            allocation is not None
+            and allocation._releases_on_exit
+            and set(allocation._client.endpoints) == set(self._session.client.endpoints)
+            and not _kinds(allocation).isdisjoint(self._request.resources)
+        )
+
+
+def _kinds(allocation: Allocation | None) -> set[str]:
+    return set(allocation.allocated_resources) if allocation else set()
