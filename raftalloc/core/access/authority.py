@@ -94,6 +94,10 @@ class Authority:
                 tuple(each.pool for each in self.grants if not each.quota),
             )
 
+    def scope_of(self, permission: str) -> Scope:
+        """Return the scope in which the principal has another permission."""
+        return Authority(self.principal, permission, self._all_grants).scope
+
     def check(self, state: State, command: Command) -> None:
         """Raise Forbidden unless the principal may submit the command."""
         if not self._is_unlimited:

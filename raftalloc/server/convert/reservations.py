@@ -10,6 +10,8 @@ the quotas in `shared_with` use a reservation without naming it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import reservations_pb2, types_pb2
@@ -25,6 +27,7 @@ from raftalloc.core.model.reservation_templates import (
     FireTrigger,
 )
 from raftalloc.core.query import reservations as views
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
@@ -44,6 +47,17 @@ _CONDITIONS: Final = {
     "on_workflow_end": ON_WORKFLOW_END,
 }
 _Reservation: Final = reservations_pb2.Reservation
+
+
+def match_quota(
+    state: State, request: reservations_pb2.ReserveRequest, within: Sequence[str]
+) -> commands.Reserve:
+    """Convert a reservation, and choose its quota among those to which the caller is confined."""
+    parsed = parse_reserve(request)
+    command = match_agent_type(state, parsed, request.agent_type, within)
+    if within and command.shared_with and not request.shared_with:
+        return replace(command, shared_with=(command.agent_type,))
+    return command
 
 
 def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:

@@ -18,7 +18,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import quotas as convert_quotas
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.quotas import check_targets, parse_adjustments, parse_apply_quotas
-from raftalloc.server.convert.reservations import parse_reserve
+from raftalloc.server.convert.reservations import match_quota
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 
 if TYPE_CHECKING:
@@ -77,6 +77,8 @@ class StepConverter:
             return commands.CommandEnvelope(command, commands.Origin(self._principal))
         if name == "allocate":
             command = requests.parse_allocate(request, self._default_policy)
+        elif name == "reserve":
+            command = match_quota(state, request, self._within)
         elif name in _CUSTOM_STEPS:
             command = _CUSTOM_STEPS[name](request, state)
         else:
@@ -166,7 +168,6 @@ _CUSTOM_STEPS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
     "migrate": lambda request, _: requests.parse_migrate(request),
     "release": lambda request, state: requests.parse_release(_with_holder_defaults(request, state)),
     "cancel": _cancel,
-    "reserve": lambda request, _: parse_reserve(request),
     "register_node": lambda request, _: requests.parse_registration(request),
     "adjust_quota": _adjust_quota,
     "change_quota": _change_quota,

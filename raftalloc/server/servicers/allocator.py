@@ -11,6 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.access.owners import find_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
+from raftalloc.core.model.access import ALLOCATE
 from raftalloc.core.model.commands import CloseSession, CommandEnvelope, OpenSession
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
@@ -261,9 +262,9 @@ class AllocatorServicer:
         index = self._engine.index
         if is_set[0]:
             command = requests.parse_allocate(request.request, self._default_policy)
-            command = match_agent_type(
-                state, command, request.request.agent_type, call.scope.confined_to
-            )
+            # A tenant may see more quotas than it may use.
+            within = call.authority.scope_of(ALLOCATE).confined_to or call.scope.confined_to
+            command = match_agent_type(state, command, request.request.agent_type, within)
             check_simulated(call, state, command)
             answer = explain.for_request(state, command, call.principal, index)
             if answer.verdict == answer.VERDICT_MUST_WAIT and not request.without_estimate:

@@ -12,7 +12,6 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.access import TERMINATE
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth.reservations import confine_reservation
@@ -38,10 +37,7 @@ class ReservationsServicer:
         self, request: reservations_pb2.ReserveRequest, call: Call
     ) -> reservations_pb2.ReserveResponse:
         """Book a reservation, or define a template."""
-        command = reservations.parse_reserve(request)
-        command = match_agent_type(
-            self._engine.state, command, request.agent_type, call.scope.confined_to
-        )
+        command = reservations.match_quota(self._engine.state, request, call.scope.confined_to)
         command = confine_reservation(self._engine.state, call.authority, command)
         if command.name and call.authority.also_has(
             self._engine.state, TERMINATE, Target("name", command.agent_type)

@@ -39,7 +39,7 @@ def reserve(agent_type, **fields):
     ("denied", "field"),
     [
         (request("blue"), "agent_type"),
-        (request("", agent_id="blue_7"), "agent_type"),
+        (request("blue", agent_id="red_7"), "agent_type"),
         (request("unconfigured"), "agent_type"),
         (request("root"), "agent_type"),
         (request("red", priority=CRITICAL), "priority"),
