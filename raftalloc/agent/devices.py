@@ -16,14 +16,15 @@ import pynvml
 
 from raftalloc.api.gpu_cards import (
     CARD_MEMORY_ATTRIBUTE,
-    INDICES_ATTRIBUTE,
     MEMORY_ATTRIBUTE,
     card_attributes,
 )
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from raftalloc.api.gpu_cards import GpuCard
 
 UNKNOWN_MODEL: Final = "nvidia"
 BUSY_PERCENT: Final = 10
@@ -83,31 +84,22 @@ def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
     return attributes
 
 
-def cuda_visible_devices(
-    numbers: Iterable[int], node_attributes: Mapping[str, str] | None = None
-) -> str:
-    """Return the `CUDA_VISIBLE_DEVICES` value for an allocation's devices on this machine.
+def cuda_visible_devices(cards: Sequence[GpuCard]) -> str:
+    """Return the `CUDA_VISIBLE_DEVICES` value for an allocation's cards on this machine.
 
-    The value has UUIDs where NVML knows the device, because CUDA may order GPUs differently. Pass
-    the node's attributes: its agent may have seen other GPUs than this process does.
+    CUDA may order GPUs differently, so NVML supplies the UUIDs that the node has not recorded.
     """
-    registered = (node_attributes or {}).get(INDICES_ATTRIBUTE)
-    indices = registered.split(",") if registered else [gpu.index for gpu in usable_gpus()]
-    uuids = {gpu.index: gpu.uuid for gpu in _all_gpus()}
-    return ",".join(
-        uuids.get(indices[number], indices[number]) if number < len(indices) else str(number)
-        for number in numbers
-    )
+    gpus = [] if all(card.uuid for card in cards) else _all_gpus()
+    uuids = {gpu.index: gpu.uuid for gpu in gpus}
+    if any(":" in index for index in uuids):  # A node registered by hand counts MIG instances.
+        uuids |= {str(number): gpu.uuid for number, gpu in enumerate(gpus)}
+    return ",".join(card.uuid or uuids.get(card.index, card.index) for card in cards)
 
 
-def devices_in_use(node_attributes: Mapping[str, str]) -> list[int]:
-    """Return the numbers of this machine's registered devices that any process is using."""
-    registered = node_attributes.get(INDICES_ATTRIBUTE)
-    if not registered:
-        return []
-    in_use = {gpu.index for gpu in _all_gpus() if gpu.is_in_use}
-    indices = registered.split(",")[:DEVICES_PER_NODE_MAX]
-    return [number for number, index in enumerate(indices) if index in in_use]
+def devices_in_use(cards: Iterable[GpuCard]) -> list[int]:
+    """Return the device numbers of this machine's registered cards that any process is using."""
+    in_use = {name for gpu in _all_gpus() if gpu.is_in_use for name in (gpu.index, gpu.uuid)}
+    return [number for number, card in enumerate(cards) if card.cuda_name in in_use]
 
 
 def busy_gpus(uuids: Sequence[str]) -> float | None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import sys
@@ -194,6 +195,18 @@ def process_cpu_seconds(pid: int) -> float:
     except psutil.Error:
         return 0.0
     return times.user + times.system
+
+
+def boot_id(root: Path) -> str:
+    """Identify this boot of the machine or container, whatever its host name. Return "" if unknown."""
+    try:
+        kernel = (root / "proc/sys/kernel/random/boot_id").read_text()
+        namespace = (root / "proc/self/ns/uts").readlink()
+    except OSError:
+        return ""
+    # Containers share the kernel's ID, and a later one can reuse a namespace's number.
+    identity = f"{kernel} {namespace} {process_start_ticks(1)}"
+    return hashlib.sha256(identity.encode()).hexdigest()[:16]
 
 
 def process_start_ticks(pid: int) -> int:

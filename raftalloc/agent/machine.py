@@ -59,6 +59,7 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
     system = os.uname()
     attributes = {
         "hostname": system.nodename,
+        "boot_id": host.boot_id(root),
         "os": system.sysname.lower(),
         "arch": system.machine,
         "kernel": system.release,

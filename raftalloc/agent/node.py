@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.devices import devices_in_use
 from raftalloc.agent.machine import Machine, discover
-from raftalloc.agent.registration import build_report, merge_node
-from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
+from raftalloc.agent.registration import build_report, merge_node, report_as_program
+from raftalloc.api.gpu_cards import list_cards
+from raftalloc.api.machine_identity import HOSTNAME
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.core.model.card_identity import INDICES_ATTRIBUTE, read_uuids
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -73,7 +75,8 @@ class NodeAgent:
         self._sample_utilization = sample_utilization
         self._source = source
         self._registered_capacity: Mapping[str, int] = {}
-        self._registered_attributes: Mapping[str, str] = {}
+        self._node = fleet_pb2.Node()
+        self._notes: list[str] = []
         self._reports_devices = True
         self._registration: fleet_pb2.RegisterNodeRequest | None = None
         self._interval_s = INTERVAL_S_MIN
@@ -84,6 +87,11 @@ class NodeAgent:
     def node_id(self) -> str:
         """The registered node ID, or an empty string before `start`."""
         return self._registration.node_id if self._registration is not None else ""
+
+    @property
+    def hostname(self) -> str:
+        """The node's host name. It differs from this process's in a container, or after a rename."""
+        return self._node.attributes.get(HOSTNAME, "")
 
     async def start(self) -> None:
         """Register the node, then send heartbeats in the background.
@@ -116,9 +124,21 @@ class NodeAgent:
         request = await self._discover()
         if self._registration is not None:
             request.merge.previous.CopyFrom(self._registration.merge.discovered)
-        response = await merge_node(self._client, request)
+        is_program = self._source == fleet_pb2.NodeMerge.SOURCE_PROGRAM
+        response = await (report_as_program if is_program else merge_node)(self._client, request)
+        if response.node.node_id not in ("", request.node_id):
+            _log.warning(
+                "this machine is already node %s, so %s is not added",
+                response.node.node_id,
+                request.node_id,
+            )
+            request.node_id = response.node.node_id
+        for note in response.notes:
+            if note not in self._notes:
+                _log.warning("%s", note)
+        self._notes = list(response.notes)
         self._registration, self._registered_capacity = request, dict(response.node.capacity)
-        self._registered_attributes = dict(response.node.attributes)
+        self._node = response.node
         self._timeout_s = response.heartbeat_timeout_ms / 1000
         self._interval_s = heartbeat_interval(self._timeout_s)
         _log.info("registered node %s with capacity %s", request.node_id, self._registered_capacity)
@@ -131,7 +151,10 @@ class NodeAgent:
         sent = to_layer(request)
         actual = to_layer(node)
         if self._source == fleet_pb2.NodeMerge.SOURCE_AGENT:
-            sent = to_layer(request.merge.discovered) | sent
+            discovered = (
+                node.discovered if node.HasField("discovered") else request.merge.discovered
+            )
+            sent = to_layer(discovered) | sent
             if node.static:
                 _log.warning(
                     "node %s is static and will never be marked lost; to change that, run "
@@ -150,7 +173,11 @@ class NodeAgent:
     async def _discover(self) -> fleet_pb2.RegisterNodeRequest:
         machine = await asyncio.to_thread(self._discover_machine)
         return build_report(
-            machine, self._source, self._configured_id, self._attributes, self._capacity
+            machine,
+            self._source,
+            self.node_id or self._configured_id,
+            self._attributes,
+            self._capacity,
         )
 
     async def _heartbeat_loop(self) -> None:
@@ -159,7 +186,7 @@ class NodeAgent:
         next_discovery = loop.time() + DISCOVERY_INTERVAL_S
         in_outage = False
         sent_at = loop.time()
-        while True:
+        while self._timeout_s:  # A program has none on a node that another principal reports.
             pause_s = min(self._interval_s, RETRY_MARGIN_S / 2) if in_outage else self._interval_s
             await asyncio.sleep(max(sent_at + pause_s - loop.time(), INTERVAL_S_MIN))
             sent_at = loop.time()
@@ -189,8 +216,8 @@ class NodeAgent:
                 self._sample_utilization, self._registered_capacity, now
             )
             busy = []
-            if self._reports_devices and INDICES_ATTRIBUTE in self._registered_attributes:
-                busy = await asyncio.to_thread(devices_in_use, self._registered_attributes)
+            if self._reports_devices and INDICES_ATTRIBUTE in self._node.attributes:
+                busy = await asyncio.to_thread(devices_in_use, list_cards(self._node))
             if shares or busy:
                 request.measured.add(node_id=self.node_id, shares=shares, busy_devices=busy)
         timeout = max(self._timeout_s - self._interval_s, RETRY_MARGIN_S) / 2
@@ -218,11 +245,19 @@ class NodeAgent:
             _log.error(
                 "the GPUs of node %s changed; drain the node and restart its agent", self.node_id
             )
-        elif new != old:
-            await self.register()
+        elif new != old or self._notes:  # A card that was kept or left out may now be free.
+            try:
+                await self.register()
+            except Rejected as error:
+                if (
+                    error.field != "devices"
+                ):  # Otherwise a grant came first, and the next round retries.
+                    raise
 
 
 def _renumbers_gpus(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     """Return whether a device number, which allocations hold, would lose or change its GPU."""
-    before, after = (each.get(INDICES_ATTRIBUTE, "") for each in (old, new))
+    before, after = (
+        ",".join(read_uuids(each)) or each.get(INDICES_ATTRIBUTE, "") for each in (old, new)
+    )
     return bool(before) and not f"{after},".startswith(f"{before},")

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.machine import discover
+from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
 from raftalloc.api.node_values import to_layer, to_merge_command
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model import node_layers, rejections
 from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.rules import RULES_6
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -20,6 +24,8 @@ if TYPE_CHECKING:
 
 _MERGE_FIELD: Final = f"field {fleet_pb2.RegisterNodeRequest.MERGE_FIELD_NUMBER}"
 """The field of the error with which a server before 0.3.0 rejects `merge`."""
+
+_log = logging.getLogger(__name__)
 
 
 def build_report(
@@ -45,8 +51,45 @@ async def register_this_machine(client: Client) -> str:
     """Register this machine as a node that sends no heartbeats, and return its ID."""
     request = build_report(discover(), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
     request.static = True
-    await merge_node(client, request)
-    return request.node_id
+    response = await merge_node(client, request)
+    for note in response.notes:
+        _log.warning("%s", note)
+    return response.node.node_id
+
+
+async def report_as_program(
+    client: Client, request: fleet_pb2.RegisterNodeRequest
+) -> fleet_pb2.RegisterNodeResponse:
+    """Send a program's report. If it may not, return its machine's node without a heartbeat timeout."""
+    with suppress(Forbidden):  # A node's own role may not read.
+        request = await _repeat_registered_report(client, request)
+    try:
+        return await merge_node(client, request)
+    except Forbidden:
+        with suppress(Forbidden):
+            async for node in client.fleet.list_all_nodes():
+                if is_same_machine(request.merge.discovered.attributes, node.attributes):
+                    return fleet_pb2.RegisterNodeResponse(node=node)
+        raise
+
+
+async def _repeat_registered_report(
+    client: Client, request: fleet_pb2.RegisterNodeRequest
+) -> fleet_pb2.RegisterNodeRequest:
+    """Protect a static or busy node on a server before 0.6.0, where the latest report wins."""
+    machine = request.merge.discovered.attributes
+    node = await find_node(client, request.node_id)
+    if node is None and machine.get(HOSTNAME, request.node_id) != request.node_id:
+        node = await find_node(client, machine[HOSTNAME])
+    if node is None or not is_same_machine(machine, node.discovered.attributes):
+        return request
+    is_at_risk = node.static or node.used.get(GPU) or node.node_id != request.node_id
+    if not is_at_risk or (await client.admin.status()).rules_version >= RULES_6:
+        return request
+    merge = fleet_pb2.NodeMerge(source=request.merge.source, discovered=node.discovered)
+    return fleet_pb2.RegisterNodeRequest(
+        node_id=node.node_id, attributes=request.attributes, merge=merge
+    )
 
 
 async def merge_node(

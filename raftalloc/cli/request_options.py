@@ -10,6 +10,7 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments
+from raftalloc.cli.default_agent import DEFAULT_AGENT
 from raftalloc.client.gpu_memory import request_size
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _PANEL = "Request"
-DEFAULT_AGENT = "cli"
 ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
 _TERM_HINT: Final = (
@@ -50,7 +50,12 @@ class RequestOptions:
 
     agent: Annotated[
         str,
-        typer.Option("--agent", "-a", help="ID of the requesting agent.", rich_help_panel=_PANEL),
+        typer.Option(
+            "--agent",
+            "-a",
+            help="ID of the requesting agent. For an invited user, cli means cli-NAME.",
+            rich_help_panel=_PANEL,
+        ),
     ] = DEFAULT_AGENT
     agent_type: Annotated[
         str,

@@ -117,7 +117,8 @@ async def check_pins(
     if error.code not in ("UNSATISFIABLE", "UNKNOWN_KIND") or not needs_node(message):
         return
     if options.get("local"):
-        hostname = os.uname().nodename
+        pins = [each.values for each in message.constraints if each.key == HOSTNAME_KEY]
+        hostname = pins[-1][0] if pins and pins[-1] else os.uname().nodename
         hosts = [node.attributes.get(HOSTNAME_KEY) async for node in client.fleet.list_all_nodes()]
         if hostname not in hosts:
             raise unknown_host(hostname) from None

@@ -9,7 +9,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.pinning import needs_node, unpin, uses_node
+from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unpin, uses_node
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
@@ -212,6 +212,9 @@ class AllocationMixin(ManagerBase):
         is_pinned = options.get("local") and needs_node(message)
         if is_pinned and not await session.call(uses_node(session.client, message)):
             unpin(message)
+        elif is_pinned and (hostname := connection.tracked_hostname):
+            unpin(message)
+            pin(message, HOSTNAME_KEY, hostname)
         if message.constraints and not (self._has_checked_rules or needs_node(message)):
             self._has_checked_rules = True
             await session.call(warn_of_ignored_constraints(session.client))

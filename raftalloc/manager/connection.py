@@ -68,6 +68,12 @@ class Connection:
         for session in (self.background, *self._sessions.values()):
             await session.limiters.flush()
 
+    @property
+    def tracked_hostname(self) -> str:
+        """The host name of the node that resource tracking found, or ""."""
+        agent = self._agent
+        return agent.hostname if agent else ""
+
     async def start_agent(self, node_id: str, attributes: Mapping[str, str] | None) -> str:
         """Start the node agent unless it is running. Run this on `thread`."""
         async with self._agent_lock:

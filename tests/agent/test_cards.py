@@ -1,6 +1,7 @@
 """Handles name the physical cards, and placement avoids those that an outside process is using."""
 
 import asyncio
+import os
 
 import pytest
 
@@ -44,6 +45,16 @@ def test_handle_names_the_offered_cards(manager, monkeypatch):
     assert first.cuda_visible_devices == UUIDS[2]
     assert manager.acquire(gpu=13, agent_id="b").cuda_visible_devices == ",".join(UUIDS[3:])
     assert manager.allocations_of("a")[0].gpus == first.gpus
+
+
+def test_local_request_follows_the_tracked_node_after_a_rename(manager, monkeypatch):
+    node_id = manager.start_resource_tracking()
+    system = os.uname()
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result((system[0], "renamed", *system[2:])))
+    assert manager.acquire(gpu=1, agent_id="a", local=True).node_id == node_id
+    manager.stop_resource_tracking()
+    assert manager.start_resource_tracking() == node_id
+    assert manager.acquire(gpu=1, agent_id="a", local=True).cuda_visible_devices == UUIDS[1]
 
 
 def test_cards_follow_a_resize_and_a_migration(manager):

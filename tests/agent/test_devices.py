@@ -6,6 +6,7 @@ from raftalloc.agent.devices import cuda_visible_devices, usable_gpus
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import _renumbers_gpus
 from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
+from raftalloc.api.gpu_cards import GpuCard
 from tests.agent.fake_nvml import Card
 from tests.agent.proc_files import write
 
@@ -18,12 +19,16 @@ def test_attributes_describe_the_weakest_gpu(cards):
     assert list(map(discover().attributes.get, names)) == [None, "24", "9.0"]
 
 
+def declared(*indices):
+    return [GpuCard(index, "", "H100", busy=False) for index in indices]
+
+
 def test_only_usable_devices_are_offered(cards, tmp_path):
     write(tmp_path, {"proc/driver/nvidia/gpus/0/information": "Model: X\nGPU Excluded: Yes\n"})
     cards[0] = None
     cards[1].instances = [None, Card("MIG-1", "H100 MIG 1g.10gb", busy=None)]
     assert discover(root=tmp_path).devices == ("H100 MIG 1g.10gb", "H100")
-    assert cuda_visible_devices([0, 1]) == "MIG-1,GPU-c"
+    assert cuda_visible_devices(declared("0", "1")) == "MIG-1,GPU-c"
     assert "gpu" not in UtilizationMeter().sample({}, 0)
 
 
@@ -36,13 +41,13 @@ def test_cuda_visible_devices_is_honoured(cards, monkeypatch, visible, indices):
     assert [gpu.index for gpu in usable_gpus()] == list(indices)
 
 
-def test_device_numbers_follow_the_agents_view(cards, monkeypatch):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2")
-    attributes = discover().attributes
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
-    assert cuda_visible_devices([0], attributes) == "GPU-c"
+def test_granted_cards_do_not_depend_on_the_callers_view(cards, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert cuda_visible_devices(declared("0", "2")) == "GPU-aa,GPU-c"
+    cards.reverse()
+    assert cuda_visible_devices([GpuCard("0", "GPU-aa", "H100", busy=False)]) == "GPU-aa"
     cards.clear()
-    assert cuda_visible_devices([0, 3]) == "0,3"
+    assert cuda_visible_devices(declared("0", "3")) == "0,3"
 
 
 def test_lost_gpu_renumbers_devices_but_an_added_one_does_not(cards):

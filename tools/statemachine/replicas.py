@@ -8,6 +8,7 @@ from itertools import zip_longest
 
 from raftalloc.core import invariants, machine
 from raftalloc.core.codec.entries import decode_state, encode_state
+from raftalloc.core.model.card_identity import CardId, identify_cards
 from raftalloc.core.model.commands import Allocate, Entry
 from raftalloc.core.model.events import (
     Event,
@@ -18,6 +19,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rules import RULES_1, RULES_3
 from raftalloc.core.scheduler.admission import REPLANS_MAX
+from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
@@ -86,6 +88,7 @@ class Replicas:
         rules_version = live.rules_version
         is_same_time = entry.at_ms == live.now_ms
         self.trace.append(entry)
+        cards = _allocated_cards(live)
         result = machine.apply(live, entry, index)
         records = list(result.events)
         self.trace += [record.event for record in records]
@@ -106,6 +109,8 @@ class Replicas:
             events = [record.event for record in records]
             check_model_limits(live, events)
             _check_plans_converge(events)
+            for key, card in _allocated_cards(live).items():
+                assert cards.get(key, card) == card, f"the card of {key} changed"
         if rules_version >= RULES_3:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
@@ -118,6 +123,20 @@ class Replicas:
         takes_room = any(isinstance(each, ReservationMade | ReservationOpened) for each in events)
         may_overlook = has_gang and rules_version == RULES_1
         self._overlooks_gang = may_overlook and (self._overlooks_gang or takes_room)
+
+
+def _allocated_cards(state: State) -> dict[tuple[int, str, int], CardId]:
+    """Return the cards in use, by allocation ID, node and device."""
+    cards = {}
+    allocations = state.allocations
+    for node in filter(None, state.fleet.registered):
+        if not state.fleet.allocated_devices(node.node_id):
+            continue
+        for number in allocations.ids_on_supplier(state.fleet.row(node.node_id)):
+            devices = unpack_devices(allocations.get(allocations.row(number), "devices"))
+            for device, card in zip(devices, identify_cards(node, devices), strict=True):
+                cards[number, node.node_id, device] = card
+    return cards
 
 
 def _check_plans_converge(events: Sequence[Event]) -> None:

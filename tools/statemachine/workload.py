@@ -522,6 +522,8 @@ class Workload:
             (*pool, ("zone", self.pick("1", "2"))),
             (("spot", ""),) * self.uses("taints", 0.04),
         )
+        if devices and self.state.rules.stable_cards:
+            attributes = (*self.pick((), (), (("gpu.indices", "1,0"),)), *attributes)
         return c.RegisterNode(node_id, False, capacity, devices, attributes, taints=taints)
 
     def merge_node(self) -> c.MergeNode:

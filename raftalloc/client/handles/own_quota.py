@@ -1,4 +1,4 @@
-"""Choose the quota of a request whose caller may not use the default one."""
+"""Find a tenant's only quota for a server before 0.6.0, which does not choose it itself."""
 
 from __future__ import annotations
 

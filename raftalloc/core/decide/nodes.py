@@ -20,6 +20,7 @@ from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
 from raftalloc.core.model import node_layers, rejections
+from raftalloc.core.model.card_identity import identify_cards
 from raftalloc.core.model.commands import (
     Cordon,
     Drain,
@@ -57,19 +58,7 @@ ROWS_MAX = 1 << 20
 
 def register_node(state: State, command: RegisterNode) -> Decision:
     """Add or update a node or provider. An identical registration is not recorded again."""
-    return _register(
-        state,
-        NodeRegistered(
-            command.node_id,
-            command.provider,
-            command.capacity,
-            command.devices,
-            command.attributes,
-            command.static,
-            command.taints,
-            command.soft_taints,
-        ),
-    )
+    return _register(state, node_layers.from_plain_command(command))
 
 
 def merge_node(state: State, command: MergeNode) -> Decision:
@@ -92,6 +81,8 @@ def _register(state: State, node: NodeRegistered) -> Decision:
     row = state.fleet.row(node.node_id)
     existing = state.fleet.find(node.node_id)
     rejection = _check_registration(state, node, existing) or _check_fleet_totals(state, node, row)
+    if rejection is None and state.rules.stable_cards:
+        rejection = check_allocated_cards(state, node)
     if rejection is not None:
         return rejection
     scope = PROVIDER if node.provider else NODE
@@ -133,6 +124,19 @@ def _check_registration(
     if existing is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "node_id", "nodes", (("limit", ROWS_MAX),))
     return None
+
+
+def check_allocated_cards(state: State, node: NodeRegistered) -> Rejection | None:
+    """Reject a registration that changes the card of an allocated device, which would free that card."""
+    existing = state.fleet.find(node.node_id)
+    # On Kubernetes, the kubelet chooses the cards.
+    if existing is None or node_layers.CLUSTER_ATTRIBUTE in dict(node.attributes):
+        return None
+    devices = state.fleet.allocated_devices(node.node_id)
+    pairs = zip(identify_cards(existing, devices), identify_cards(node, devices), strict=True)
+    if all(old.matches(new) for old, new in pairs):
+        return None
+    return Rejection(rejections.NODE_STATE, "devices", node.node_id)
 
 
 def _effective_attributes(state: State, node: NodeRegistered) -> tuple[tuple[str, str], ...]:

@@ -70,7 +70,9 @@ _MACHINE_KEYS: Final = (
 
 
 @dataclass(slots=True)
-class _Layers:
+class Layers:
+    """A node's three layers, and the source of its report."""
+
     source: str = _UNKNOWN
     discovered: dict[str, str] = field(default_factory=dict)
     options: dict[str, str] = field(default_factory=dict)
@@ -80,7 +82,7 @@ class _Layers:
 def merge(existing: NodeRegistered | None, command: MergeNode) -> NodeRegistered | Rejection:
     """Return a node's registration after `command`."""
     work.spend(200)
-    layers = _read_layers(existing) if existing else _Layers()
+    layers = read_layers(existing) if existing else Layers()
     if command.source == OPERATOR:
         if existing is None:
             layers.settings[STATIC] = "true"
@@ -102,6 +104,19 @@ def merge(existing: NodeRegistered | None, command: MergeNode) -> NodeRegistered
         discovered=to_pairs(layers.discovered),
         options=to_pairs(layers.options),
         settings=to_pairs(layers.settings),
+    )
+
+
+def from_plain_command(command: RegisterNode) -> NodeRegistered:
+    return NodeRegistered(
+        command.node_id,
+        command.provider,
+        command.capacity,
+        command.devices,
+        command.attributes,
+        command.static,
+        command.taints,
+        command.soft_taints,
     )
 
 
@@ -161,15 +176,15 @@ def _select(values: Mapping[str, str], group: str) -> Pairs:
     return to_pairs({key[len(prefix) :]: values[key] for key in values if key.startswith(prefix)})
 
 
-def _read_layers(node: NodeRegistered) -> _Layers:
+def read_layers(node: NodeRegistered) -> Layers:
     if not (node.discovered_by or node.discovered or node.options or node.settings):
         return _infer_layers(node)
-    return _Layers(
+    return Layers(
         node.discovered_by, dict(node.discovered), dict(node.options), dict(node.settings)
     )
 
 
-def _infer_layers(node: NodeRegistered) -> _Layers:
+def _infer_layers(node: NodeRegistered) -> Layers:
     values = flatten(
         node.devices,
         capacity=node.capacity,
@@ -179,17 +194,17 @@ def _infer_layers(node: NodeRegistered) -> _Layers:
     )
     static = {STATIC: "true"} if node.static else {}
     if f"attributes.{CLUSTER_ATTRIBUTE}" in values:
-        return _Layers(KUBERNETES, values, options=static)
+        return Layers(KUBERNETES, values, options=static)
     if _KERNEL not in values:
-        return _Layers(settings=values | static)
+        return Layers(settings=values | static)
     discovered = {key: values.pop(key) for key in _MACHINE_KEYS if key in values}
     options = {
         key: values.pop(key) for key in list(values) if key.startswith(("attributes.", "capacity."))
     }
-    return _Layers(_UNKNOWN, discovered, options, values | static)
+    return Layers(_UNKNOWN, discovered, options, values | static)
 
 
-def _apply_settings(layers: _Layers, command: MergeNode) -> None:
+def _apply_settings(layers: Layers, command: MergeNode) -> None:
     values = dict(command.values)
     for group in command.replaced:
         cleared = [layers.settings] if _select(values, group) else [layers.settings, layers.options]
@@ -202,7 +217,7 @@ def _apply_settings(layers: _Layers, command: MergeNode) -> None:
     layers.settings |= values
 
 
-def _apply_report(layers: _Layers, command: MergeNode) -> None:
+def _apply_report(layers: Layers, command: MergeNode) -> None:
     if layers.source == _UNKNOWN and layers.discovered:
         layers.options = _find_overrides(layers.discovered, command) | layers.options
     if _RANKS[command.source] >= _RANKS[layers.source]:

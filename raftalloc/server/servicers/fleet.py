@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
+from raftalloc.api.machine_identity import BOOT_ID, HOSTNAME, card_uuids
 from raftalloc.api.pooled_providers import describe_pooling
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.core import work
 from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
+from raftalloc.core.decide.nodes import check_allocated_cards
 from raftalloc.core.model import commands, node_layers, rejections
 from raftalloc.core.model.access import ClaimNodes
 from raftalloc.core.model.custom_kinds import is_custom_kind
@@ -24,7 +26,14 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.required_rules import offered_kinds, required_rules
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Rejected, Unavailable
+from raftalloc.errors import (
+    Forbidden,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    Rejected,
+    Unavailable,
+)
 from raftalloc.server import validation
 from raftalloc.server.auth.nodes import acquired_by_registration, check_registration, check_reported
 from raftalloc.server.convert import (
@@ -34,6 +43,8 @@ from raftalloc.server.convert import (
     responses,
     throttle_requests,
 )
+from raftalloc.server.machines import duplicates
+from raftalloc.server.machines.reports import fit_report
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -43,6 +54,17 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.ticker import Ticker
+
+
+def _is_machine_report(command: commands.MergeNode) -> bool:
+    return command.source in (node_layers.PROGRAM, node_layers.AGENT) and not command.provider
+
+
+def _machine_keys(request: fleet_pb2.RegisterNodeRequest) -> list[str]:
+    """Return the names that identify a request's machine, sorted so that locking cannot deadlock."""
+    machine = request.merge.discovered.attributes
+    names = {request.node_id, machine.get(HOSTNAME, ""), machine.get(BOOT_ID, "")}
+    return sorted((names | card_uuids(machine)) - {""})
 
 
 class FleetServicer:
@@ -62,7 +84,7 @@ class FleetServicer:
         self._ticker = ticker
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
         self._api_rate_limit = api_rate_limit
-        self._merge_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._machine_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         writer.add_handlers(self, "Fleet")
 
     async def RegisterNode(
@@ -72,11 +94,50 @@ class FleetServicer:
         command = requests.parse_registration(request)
         if command.node_id == UNPLACED:
             raise InvalidRequest("node_id", f"{UNPLACED} is reserved", "choose another name")
-        check_registration(self._engine.state, call.authority, command)
+        async with AsyncExitStack() as locks:
+            # Concurrent registrations of one machine must see each other, whatever their node IDs.
+            for key in _machine_keys(request):
+                await locks.enter_async_context(self._machine_locks.setdefault(key, asyncio.Lock()))
+            if isinstance(command, commands.MergeNode) and _is_machine_report(command):
+                return await self._register_report(command, request, call)
+            check_registration(self._engine.state, call.authority, command)
+            return await self._register(command, request, call)
+
+    async def _register_report(
+        self, command: commands.MergeNode, request: fleet_pb2.RegisterNodeRequest, call: Call
+    ) -> fleet_pb2.RegisterNodeResponse:
+        """Apply a report to the node that offers its machine."""
+        await self._writer.catch_up()
+        state = self._engine.state
+        call.authority.check(state, command)
+        if command.node_id not in state.pools.managed:
+            command = replace(command, node_id=duplicates.choose_node_id(state.fleet, command))
+        try:
+            check_registration(state, call.authority, command)
+        except Forbidden:
+            node = views.node(state, command.node_id)
+            if node is None or not duplicates.is_program_on_node(state.fleet, command):
+                raise
+            call.authority.check(state, command)
+            # The program needs only the node's ID. The owner sends the heartbeats.
+            return fleet_pb2.RegisterNodeResponse(
+                node=responses.node_to_proto(node), index=state.index
+            )
+        command, notes = fit_report(state.fleet, command, embedded=self._writer.is_embedded)
+        response = await self._register(command, request, call)
+        response.notes.extend(notes)
+        return response
+
+    async def _register(
+        self,
+        command: commands.RegisterNode | commands.MergeNode,
+        request: fleet_pb2.RegisterNodeRequest,
+        call: Call,
+    ) -> fleet_pb2.RegisterNodeResponse:
         known_kinds = list(self._engine.state.kinds.names)
         before = self._engine.state.fleet.find(command.node_id)
         try:
-            outcome = await self._register(command, request.idempotency, call)
+            outcome = await self._submit(command, request.idempotency, call)
         except Rejected as error:
             if (error.code, error.field) == (rejections.NODE_STATE, "capacity"):
                 raise requests.empty_capacity_error() from error
@@ -115,26 +176,36 @@ class FleetServicer:
         known = dict(before.capacity) if before else {}
         return list(describe_pooling(provider, offered.get(provider, {}).keys() - known, offered))
 
-    async def _register(
+    async def _submit(
         self,
         command: commands.RegisterNode | commands.MergeNode,
         idempotency: types_pb2.Idempotency,
         call: Call,
     ) -> Outcome:
         """Submit the command. If the rules cannot record a merge, submit its result instead."""
-        if (
+        is_recordable = (
             isinstance(command, commands.RegisterNode)
             or command.unset
             or await self._writer.has_rules(required_rules(command))
-        ):
-            return await self._writer.execute(command, idempotency, call)
-        async with self._merge_locks.setdefault(command.node_id, asyncio.Lock()):
-            state = self._engine.state
-            call.authority.check(state, command)
-            node = node_layers.merge(state.fleet.find(command.node_id), command)
-            if isinstance(node, Rejection):
+        )
+        state = self._engine.state
+        call.authority.check(state, command)
+        node = (
+            node_layers.merge(state.fleet.find(command.node_id), command)
+            if isinstance(command, commands.MergeNode)
+            else node_layers.from_plain_command(command)
+        )
+        if isinstance(node, Rejection):
+            if not is_recordable:
                 raise rejection_to_error(node)
-            return await self._writer.execute(node_layers.to_plain_command(node), idempotency, call)
+            return await self._writer.execute(command, idempotency, call)
+        # Unlike the rule, this check misses a grant that is proposed but not yet applied.
+        if not state.rules.stable_cards and (rejection := check_allocated_cards(state, node)):
+            raise rejection_to_error(rejection)
+        duplicates.check_cards_offered_once(state.fleet, node)
+        if not is_recordable:
+            command = node_layers.to_plain_command(node)
+        return await self._writer.execute(command, idempotency, call)
 
     async def _claim(self, node_ids: tuple[str, ...], call: Call) -> None:
         """Record the caller as the owner. If that fails, its next report tries again."""

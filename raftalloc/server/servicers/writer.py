@@ -72,7 +72,7 @@ class Writer:
         self._space_refusal = space_refusal
         self._proposer = proposer
         self._engine = engine
-        self._embedded = embedded
+        self.is_embedded = embedded
 
     def add_handlers(self, servicer: object, service: str) -> None:
         """Add a method to `servicer` for each RPC of `service` that has a row in `WRITE_RPCS`."""
@@ -248,11 +248,15 @@ class Writer:
         if self._proposer.is_active_leader or state.rules_version < RULES_4:
             check_kinds(state, command)
 
+    async def catch_up(self) -> None:
+        """Wait until a new leader has applied the entries of earlier terms."""
+        if not self._proposer.is_active_leader:
+            await self._proposer.submit([CommandEnvelope(Tick())])
+
     async def has_rules(self, version: int) -> bool:
         """Return whether the cluster uses rules `version` or later."""
-        if version > self._engine.state.rules_version and not self._proposer.is_active_leader:
-            # A new leader may not have applied the switch yet. Wait until it has caught up.
-            await self._proposer.submit([CommandEnvelope(Tick())])
+        if version > self._engine.state.rules_version:
+            await self.catch_up()
         return version <= self._engine.state.rules_version
 
     async def require_rules(self, version: int) -> None:
@@ -263,7 +267,7 @@ class Writer:
         if await self.has_rules(version):
             return
         current = self._engine.state.rules_version
-        if not self._embedded:
+        if not self.is_embedded:
             raise Rejected(
                 rejections.RULES_UNKNOWN,
                 f"this feature requires rules version {version}, but the cluster uses version {current}",

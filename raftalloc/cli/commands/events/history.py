@@ -11,6 +11,7 @@ import typer
 from raftalloc.api.v1 import events_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, report_command
+from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.core.model.restores import describe_loss
 from raftalloc.errors import InvalidRequest
@@ -54,6 +55,7 @@ def history(
     """List the allocations that were live at any time in a period, newest first."""
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
+    agent = resolve_agent(connection, agent)
 
     async def read(
         client: Client, now_ms: int, progress: ProgressBar

@@ -13,6 +13,7 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.events import access_events, limit_events, pool_events
 from raftalloc.cli.commands.events.history import history
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.core.model.event_enums import with_enum_names
 from raftalloc.core.model.periods import format_unit_seconds
@@ -100,7 +101,7 @@ def tail(
 
     With --json, prints one event per line.
     """
-    event_filter = _build_filter(types, agent, workflow, subject)
+    event_filter = _build_filter(types, resolve_agent(connection, agent), workflow, subject)
     hidden = _hidden_types(types, everything=everything)
 
     async def follow(client: Client) -> None:
@@ -174,7 +175,7 @@ def read(
 
     With --json, prints one event per line.
     """
-    event_filter = _build_filter(types, agent, workflow, subject)
+    event_filter = _build_filter(types, resolve_agent(connection, agent), workflow, subject)
     hidden = _hidden_types(types, everything=everything)
 
     async def read_all(client: Client) -> None:
@@ -223,7 +224,9 @@ def timeline(
     """
     if not (workflow or agent):
         raise InvalidRequest("workflow", "is required", "pass --workflow or --agent")
-    request = events_pb2.TimelineRequest(workflow_id=workflow, agent_id=agent)
+    request = events_pb2.TimelineRequest(
+        workflow_id=workflow, agent_id=resolve_agent(connection, agent)
+    )
     found, truncated = connection.call(lambda client: client.events.timeline_latest(request, limit))
     for event in reversed(found.events):
         show_event(event, as_json=connection.as_json)

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.agent.registration import find_node, merge_node
-from raftalloc.api.gpu_cards import UUIDS_PREFIX, list_cards
+from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.fleet.maintenance import DrainOptions, book_maintenance, format_window
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.stubs.quotas import check_subtypes
+from raftalloc.core.model.card_identity import UUIDS_PREFIX
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, display_unit, unit_scale
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected

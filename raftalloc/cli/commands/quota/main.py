@@ -13,6 +13,7 @@ from raftalloc.cli.commands.quota import options, rule, tables
 from raftalloc.cli.commands.quota.file import build_request, check_references, pin_versions
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import (
     build_spending_adjustment,
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from raftalloc.cli.table import Table
+    from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="Manage quotas and budgets.")
 app.add_typer(rule.app, name="rule")
@@ -359,7 +361,12 @@ def delegate_budget(
         quota=quota,
         ttl_ms=arguments.parse_duration(ttl, field="ttl"),
     )
-    response = connection.call(lambda client: client.quotas.delegate_budget(request))
+
+    async def call(client: Client) -> quotas_pb2.DelegateBudgetResponse:
+        await use_own_agent(connection, client, request)
+        return await client.quotas.delegate_budget(request)
+
+    response = connection.call(call)
     if connection.as_json:
         return output.show_json({**output.message_to_json(response), "token": token})
     output.print_line("", note=f"delegation {response.delegation_id}", error=True)

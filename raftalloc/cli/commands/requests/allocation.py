@@ -13,7 +13,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.cards import CardNames, read_card_names
 from raftalloc.cli.commands.requests.tables import allocation_table, print_allocation
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.request_options import DEFAULT_AGENT
+from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, resolve_agent
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
@@ -136,7 +136,7 @@ def release(
         )
     query = allocator_pb2.ListRequest(
         request_id=request_id,
-        agent_id=agent,
+        agent_id=resolve_agent(connection, agent),
         workflow_id=workflow,
         state=types_pb2.Allocation.STATE_LIVE,
     )
@@ -174,7 +174,7 @@ async def _releases_by_id(
         )
         for each in ids
     ]
-    if agent and token is not None:
+    if _is_named(agent) and token is not None:
         return requests
     for begin in range(0, len(ids), _LOOKUP_BATCH_SIZE):
         found = await client.allocator.get_many(ids[begin : begin + _LOOKUP_BATCH_SIZE])
@@ -186,7 +186,7 @@ async def _releases_by_id(
                 raise InvalidRequest(
                     "ID", f"{existing.id} is a pending request and holds no resources", remedy
                 )
-            request.agent_id = agent or existing.agent_id
+            request.agent_id = _choose_holder(agent, existing)
             request.fencing_token = existing.fencing_token if token is None else token
     return requests
 
@@ -278,6 +278,7 @@ def list_allocations(
 
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
+    request.agent_id = resolve_agent(connection, request.agent_id)
     cards: CardNames = {}
 
     async def call(client: Client) -> allocator_pb2.ListResponse:
@@ -414,9 +415,9 @@ def cancel(
 
     async def call(client: Client) -> allocator_pb2.CancelResponse:
         holder = agent
-        if not holder:
+        if not _is_named(agent):
             found = await client.allocator.get(allocator_pb2.GetRequest(id=request_id))
-            holder = found.allocation.agent_id
+            holder = _choose_holder(agent, found.allocation)
         request = allocator_pb2.CancelRequest(request_id=request_id, agent_id=holder)
         return await client.allocator.cancel(request)
 
@@ -425,12 +426,22 @@ def cancel(
     connection.show(response, lambda: output.print_line(message))
 
 
+def _is_named(agent: str) -> bool:
+    return agent not in ("", DEFAULT_AGENT)
+
+
+def _choose_holder(agent: str, allocation: types_pb2.Allocation) -> str:
+    """Return the agent to act as. The cluster checks that the caller is the allocation's principal."""
+    is_default = allocation.agent_id == default_agent_of(allocation.principal)
+    return allocation.agent_id if not agent or (agent == DEFAULT_AGENT and is_default) else agent
+
+
 async def _resolve_holder(
     client: Client, allocation_id: int, token: int | None, agent: str
 ) -> tuple[str, int]:
     """Return the agent ID and fencing token, looking up whichever was not passed."""
-    if agent and token is not None:
+    if _is_named(agent) and token is not None:
         return agent, token
     found = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
     allocation = found.allocation
-    return agent or allocation.agent_id, allocation.fencing_token if token is None else token
+    return _choose_holder(agent, allocation), allocation.fencing_token if token is None else token

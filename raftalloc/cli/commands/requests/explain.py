@@ -9,9 +9,9 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
-from raftalloc.cli.commands.requests.default_quota import use_own_quota
 from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
@@ -74,9 +74,9 @@ def show_explanation(connection: Connection, request: allocator_pb2.ExplainReque
     """Fetch and print an explanation, then exit with 1 unless the request fits."""
 
     async def call(client: Client) -> allocator_pb2.ExplainResponse:
-        if connection.has_credentials():
-            await use_own_quota(client, request.request)
-        return await client.allocator.explain(request)
+        return await send_as_caller(
+            connection, client, request.request, lambda: client.allocator.explain(request)
+        )
 
     response = connection.call(call)
     connection.show(response, lambda: _print_explanation(response))

@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.agent.devices import cuda_visible_devices
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.agent.machine import discover
+from raftalloc.api.machine_identity import shares_hardware
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.default_quota import use_own_quota
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.default_agent import DEFAULT_AGENT, send_as_caller
 from raftalloc.cli.job.environment import (
     AGENT_ID,
     AGENT_TYPE,
@@ -31,7 +33,7 @@ from raftalloc.cli.job.labels import add_job_labels
 from raftalloc.cli.job.process import SIGNAL_EXIT_BASE, Job
 from raftalloc.cli.job.supervisor import Supervisor, notify
 from raftalloc.cli.job.use_meter import UseMeter
-from raftalloc.cli.request_options import DEFAULT_AGENT, OnPreempt, RequestOptions, build_request
+from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_request
 from raftalloc.client.handles.nesting import ENCLOSING_ID, enclosing_tokens
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,
@@ -45,6 +47,8 @@ from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
 
@@ -268,9 +272,13 @@ class _Runner:
     async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
         """Return the allocation, its GPUs and the variables that name its suppliers."""
         nodes = await _pin_to_host(session.client, self._request, self._hostname)
-        await use_own_quota(session.client, self._request)
         try:
-            allocation = await _acquire_unless_deadlocked(session, self._request)
+            allocation = await send_as_caller(
+                self._connection,
+                session.client,
+                self._request,
+                lambda: _acquire_unless_deadlocked(session, self._request),
+            )
         except Rejected as error:
             check_host_size(self._request, error)
             raise
@@ -278,7 +286,7 @@ class _Runner:
         if allocation.node_id:
             if allocation.node_id not in nodes:  # It was registered during the wait.
                 raise unknown_host(self._hostname)
-            devices = cuda_visible_devices(allocation.devices, nodes[allocation.node_id].attributes)
+            devices = cuda_visible_devices(allocation.gpus)
         return allocation, devices, await supplier_variables(session.client, allocation)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:
@@ -297,21 +305,30 @@ class _Runner:
 
 async def _pin_to_host(
     client: Client, request: allocator_pb2.AllocateRequest, hostname: str
-) -> dict[str, fleet_pb2.Node]:
-    """Constrain the request to this machine, and return its nodes by ID."""
+) -> set[str]:
+    """Constrain the request to this machine, and return the IDs of its nodes."""
     if not await uses_node(client, request):
-        return {}
+        return set()
     nodes = {
         node.node_id: node async for node in client.fleet.list_all_nodes() if not node.provider
     }
+    hosts = [node.attributes for node in nodes.values() if HOSTNAME_KEY in node.attributes]
+    if hostname == os.uname().nodename and all(each[HOSTNAME_KEY] != hostname for each in hosts):
+        hostname = _find_former_name(hosts) or hostname
     if local := {
         name: node for name, node in nodes.items() if node.attributes.get(HOSTNAME_KEY) == hostname
     }:
         pin(request, HOSTNAME_KEY, hostname)
-        return local
+        return set(local)
     if list(nodes) == [hostname]:  # Constraints match only attributes, but a sole node needs none.
-        return nodes
+        return {hostname}
     raise unknown_host(hostname)
+
+
+def _find_former_name(hosts: Iterable[Mapping[str, str]]) -> str:
+    """Return the host name under which this machine was registered before a rename, or ""."""
+    machine = discover().attributes
+    return next((each[HOSTNAME_KEY] for each in hosts if shares_hardware(machine, each)), "")
 
 
 async def _acquire_unless_deadlocked(

@@ -11,9 +11,9 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.requests.default_quota import use_own_quota
 from raftalloc.cli.commands.requests.tables import allocation_table, describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import name_holders
@@ -70,9 +70,9 @@ def submit(
         request.idempotency.key = key
 
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
-        if connection.has_credentials():
-            await use_own_quota(client, request)
-        result = await client.allocator.allocate(request)
+        result = await send_as_caller(
+            connection, client, request, lambda: client.allocator.allocate(request)
+        )
         if result.rejected.code == "NO_CAPACITY":
             from raftalloc.client.model.results import Refusal
 

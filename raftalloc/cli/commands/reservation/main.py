@@ -15,6 +15,7 @@ from raftalloc.cli.commands.reservation.tables import (
     warn_unbooked,
 )
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
+from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.client.handles.reservation import find_id
 
 if TYPE_CHECKING:
@@ -68,7 +69,9 @@ def create(connection: Connection, options: ReservationOptions) -> None:
 
     async def call(client: Client) -> reservations_pb2.ReserveResponse:
         now_ms = await cluster_now_ms(client) if options.start else 0
-        return await client.reservations.reserve(options.to_request(now_ms))
+        request = options.to_request(now_ms)
+        await use_own_agent(connection, client, request)
+        return await client.reservations.reserve(request)
 
     response = connection.call(call)
     connection.show(response, lambda: print_reservation(response.reservation))

@@ -45,6 +45,7 @@ from raftalloc.cli.commands.requests.queue import QueueOptions
 from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.commands.reservation.options import ReservationOptions
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.option_groups import (
     command_parameters,
     group_arguments,
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.api.v1 import events_pb2
+    from raftalloc.client.client import Client
 
 TIMEOUT_SECONDS = 60.0
 EVENTS_SHOWN = 12
@@ -125,7 +127,12 @@ def what_if(
     steps = parse_steps(lines, now_ms=_now_ms(connection, lines), pools=pools)
     request = simulation_pb2.WhatIfRequest(steps=steps, at_index=at_index, at_time_ms=at_time_ms)
     timeout = max(connection.timeout, TIMEOUT_SECONDS)
-    response = connection.call(lambda client: client.simulation.what_if(request, timeout=timeout))
+
+    async def call(client: Client) -> simulation_pb2.WhatIfResponse:
+        await use_own_agent(connection, client, *(step.allocate for step in request.steps))
+        return await client.simulation.what_if(request, timeout=timeout)
+
+    response = connection.call(call)
     shown = [line.strip() for line in lines if line.partition("#")[0].strip()]
     connection.show(response, lambda: _print_simulation(shown, response))
 

@@ -125,6 +125,11 @@ class Fleet:
         row = self.row(node_id)
         return self.registered[row] if row >= 0 else None
 
+    def allocated_devices(self, node_id: str) -> list[int]:
+        """Return the numbers of a registered node's devices that have an allocation."""
+        used = self.device_used[self._rows[node_id]].tolist()
+        return [device for device, units in enumerate(used) if units]
+
     def ids_for_rows(self, rows: list[int]) -> Sequence[str]:
         """Return the ID of each row, with an empty string for -1."""
         if -1 in rows:

@@ -70,6 +70,22 @@ def test_invited_user_has_only_the_named_roles_in_commands_and_programs(admin, u
     assert saved_files() == {}
 
 
+def test_invited_users_have_their_own_default_agents(admin, user):
+    admin("node register seats cpu=8")
+    admin("quota set vision cpu=4 --agent-limit cpu=1")
+    for name, scope in (("alice", "vision"), ("carol", "vision"), ("uma", "")):
+        admin(f"invite {name} --role agent --scope={scope}")
+        user(f"connect {name}.invite")
+        (held,) = user("submit cpu=1")["granted"]["allocations"]
+        assert held["agent_id"] == f"cli-{name}"
+        assert held["agent_type"] == (scope or "cli")
+        listed = user("allocation list --agent cli")["allocations"]
+        assert [each["id"] for each in listed] == [held["id"]]
+    user(f"release {held['id']} --agent cli")
+    assert admin("submit cpu=1")["granted"]["allocations"][0]["agent_id"] == "cli"
+    admin("node remove seats --force")
+
+
 def test_secrets_are_private_whatever_the_umask(admin, user):
     before = os.umask(0)
     try:

@@ -47,6 +47,11 @@ SPECS: Final = (
                 "add at least one resource, or cordon the node",
             ),
             Variant(
+                "devices",
+                "an allocated GPU of node {subject} would become another card",
+                "register the node again after its GPU allocations end",
+            ),
+            Variant(
                 "stage",
                 "node {subject} is being removed from its elastic pool",
                 "raise the pool's minimum size to get another node",
