@@ -17,8 +17,10 @@ from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
 from raftalloc.runtime.memory import gc_paused
+from tests.cost_report import CostReport
 from tests.marks import ALL_VARIABLE, LONG_VARIABLE, WITHOUT_NUMBA, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
+from tools.support.forking.launcher import forked_children
 from tools.support.namespaces import require as require_namespaces
 from tools.support.volumes import small_volume
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -33,7 +35,7 @@ _GRPC_CLEANUP_S = 10.0
 _QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
 _SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_cluster"}
-_SLOW_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
+_SLOW_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.(slow|heavy)", re.MULTILINE)
 _CPU_BOUND_PATHS = (
     "tests/analytics/",
     "tests/client/throttle/test_pacing.py",
@@ -58,9 +60,25 @@ _FAST_PATH_PATHS = (
     "tests/replay/",
     "tests/server/wiring/",
     "tests/service/",
-    "tests/tools/",
+    "tests/tools/bench/",
+    "tests/tools/chaos/",
+    "tests/tools/fuzz/",
+    "tests/tools/simulation/",
 )
 """The tests whose child processes handle batches, and so load the compiled kernel."""
+_FRESH_INTERPRETER_PATHS = (
+    "tests/cli/commands/cluster/test_up.py",
+    "tests/cli/test_main.py",
+    "tests/cli/test_startup.py",
+    "tests/cluster/test_encryption.py",
+    "tests/cluster/test_upgrade.py",
+    "tests/compat/",
+    "tests/server/test_main.py",
+    "tests/server/wiring/test_jit_warmup.py",
+    "tests/test_packaging.py",
+    "tests/tools/bench/",
+)
+"""The tests of start-up, installation and upgrades, and those that read a child's command line in /proc."""
 
 # Observer errors are fatal in tests. Daemons that tests start inherit the variable.
 os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
@@ -73,20 +91,24 @@ for _name in [name for name in os.environ if name.startswith("OTEL_")]:
 # Deadlines are unreliable on shared machines. CI uses fixed examples, so that failures reproduce.
 _SHARED = {"deadline": None, "print_blob": True, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("ci", derandomize=True, **_SHARED)
-settings.register_profile("local", **_SHARED)
+settings.register_profile("local", derandomize=False, **_SHARED)
 settings.load_profile("ci" if os.environ.get("CI") else "local")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--all", action="store_true", help="also run the tests marked slow")
+    parser.addoption("--all", action="store_true", help="also run the tests marked slow or heavy")
     parser.addoption("--rewrite", action="store_true", help="regenerate expected-output files")
     parser.addoption("--long", action="store_true", help="--all, with long randomized campaigns")
+    parser.addoption("--costs", type=int, metavar="N", help="list the N costliest files and tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if rows := config.getoption("--costs"):
+        config.pluginmanager.register(CostReport(rows))
     if config.getoption("--long"):
         os.environ[LONG_VARIABLE] = "1"
         config.option.all = True
+        settings.load_profile("local")  # A campaign looks for new examples, also in CI.
     if config.getoption("--all"):
         os.environ[ALL_VARIABLE] = "1"
     else:
@@ -113,7 +135,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
     """Add the markers that follow from a test's location and fixtures."""
-    if _SERVER_FIXTURES.intersection(item.fixturenames):
+    if _SERVER_FIXTURES.intersection(item.fixturenames) or item.get_closest_marker("heavy"):
         item.add_marker("slow")
     uses_real_time = "run" in item.fixturenames or hasattr(item.module, "subprocess")
     if item.nodeid.startswith(_CPU_BOUND_PATHS) and not uses_real_time:
@@ -157,6 +179,16 @@ def _children_without_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.nodeid.startswith(_FAST_PATH_PATHS):
             patch.setenv("PYTHONPATH", WITHOUT_NUMBA, prepend=os.pathsep)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forked_children(
+    request: pytest.FixtureRequest, _children_without_kernel: None
+) -> Iterator[None]:
+    """Save replicas, workers and commands the time that their imports take."""
+    is_fresh = request.node.nodeid.startswith(_FRESH_INTERPRETER_PATHS)
+    with contextlib.nullcontext() if is_fresh else forked_children():
         yield
 
 
