@@ -25,15 +25,24 @@ def campaign(*, short, long):
 
 
 def upgrade_sources():
-    """Return the releases to run beside the working tree: the oldest and newest, or under `--long` all."""
-    oldest, *_, newest = RELEASES
-    return campaign(short=[oldest, newest], long=list(RELEASES))
+    """Return the releases to run beside the working tree: the newest, or under `--long` all."""
+    *_, newest = RELEASES
+    return campaign(short=[newest], long=list(RELEASES))
 
 
 def slow_after_first(values):
     """Return `values` as test parameters, with all but the first marked slow."""
+    return _mark_after_first(values, pytest.mark.slow)
+
+
+def heavy_after_first(values):
+    """Return `values` as test parameters, with all but the first marked heavy."""
+    return _mark_after_first(values, pytest.mark.heavy)
+
+
+def _mark_after_first(values, mark):
     first, *rest = values
-    return [first, *(pytest.param(value, marks=pytest.mark.slow) for value in rest)]
+    return [first, *(pytest.param(value, marks=mark) for value in rest)]
 
 
 def skip_or_fail(reason):

@@ -28,7 +28,7 @@ def run_ci(tmp_path):
         'PATH="$PWD/scripts:$PATH"; idle=(); install_servers() { :; }; install_actionlint() { :; }'
     )
     (tmp_path / "scripts").mkdir()
-    for name in SCRIPTS:
+    for name in (*SCRIPTS, "campaign"):
         (tmp_path / "scripts" / name).write_text(STAND_IN)
         (tmp_path / "scripts" / name).chmod(0o755)
 
@@ -53,9 +53,21 @@ def test_workflow_stages_run_the_same_scripts_as_a_full_run(run_ci):
     assert without_test_selection(staged_calls) == without_test_selection(calls)
 
 
-@pytest.mark.parametrize("call", [*SCRIPTS, "test*-m cpu_bound"])
+@pytest.mark.parametrize("call", [*SCRIPTS, "test*and cpu_bound", "test*not cpu_bound"])
 def test_any_failing_check_fails_the_run(run_ci, call):
     assert run_ci(failing=f"{call} *")[0] == 7
+
+
+@pytest.mark.parametrize("failing", ["lint *", "test --costs*"])
+def test_lint_or_a_quick_test_fails_before_any_slow_check(run_ci, failing):
+    code, calls = run_ci(failing=failing)
+    assert code == 7
+    assert {call.split()[0] for call in calls} <= {"install", "actionlint", "lint", "test"}
+    assert not any("--all" in call for call in calls)
+
+
+def test_failing_campaign_fails_its_stage(run_ci):
+    assert run_ci("campaign", failing="campaign *")[0] == 7
 
 
 def test_unknown_stage_is_a_usage_error(run_ci):

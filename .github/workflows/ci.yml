@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, unit, cluster, integrations, faults]
+        stage: [lint, quick, unit, cluster, integrations, faults]
     steps:
       - uses: actions/checkout@v5
         with:

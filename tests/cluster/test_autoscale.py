@@ -14,7 +14,7 @@ from raftalloc.api.v1 import allocator_pb2, pools_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 
 HOOK = Path(__file__).parents[2] / "examples" / "local_nodes.sh"
 COMMAND = f'echo "$RAFTALLOC_ACTION $RAFTALLOC_NODE_ID" >>calls; {HOOK}'

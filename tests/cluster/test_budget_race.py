@@ -12,7 +12,7 @@ from raftalloc import ResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.marks import campaign
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(480)]
 
 AGENTS = campaign(short=5, long=20)
 KILLS = 3

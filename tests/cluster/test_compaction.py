@@ -18,7 +18,7 @@ from tests.marks import campaign
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 FREQUENT_SNAPSHOTS: dict[str, dict[str, int | str]] = {
     "storage": {"data_dir": "data", "snapshot_entries": 40},
     "raft": {"tail_entries": 20, "segment_bytes": 65_536},

@@ -25,7 +25,7 @@ from raftalloc.storage.rocks import RocksStore
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(180)]
 
 
 async def allocate(client: Client, agent_id: str) -> None:

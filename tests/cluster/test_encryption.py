@@ -28,7 +28,7 @@ from tests.keys import (
 )
 from tests.server.support.rollups import grants_in_rollups
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 SETTINGS = {
     "storage": {"data_dir": "data", "snapshot_entries": 15, "archive_dir": "archive"},
     "raft": {"tail_entries": 5},

@@ -20,7 +20,7 @@ from tests.cluster.support import (
 from tools.support import releases
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(400)]
 
 
 class ImpairedCluster(LocalCluster):

@@ -11,7 +11,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from tests.marks import campaign
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(300)]
 AGENTS = campaign(short=30, long=300)
 
 

@@ -15,7 +15,7 @@ from raftalloc.client.client import Client
 from tests.cluster.support import COMMAND, watch_events
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 LEASE_S = 6
 PAUSE_S = 2 * LEASE_S

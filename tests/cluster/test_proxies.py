@@ -13,7 +13,7 @@ from tools.support.mock_provider.account import price_table
 from tools.support.proxy import run_proxy
 from tools.support.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(330)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(330)]
 
 RATE, BURST, CALLS = 20, 10, 120
 # The estimate of this call is exact.

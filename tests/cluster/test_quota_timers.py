@@ -10,7 +10,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.model.adjustments import parse_adjustment
 from tests.cluster.support import register_node_and_quota, watch_events
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 
 TRIGGER_MS, DURATION_MS, GRACE_MS = 6_000, 20_000, 24_000
 RULE = f"waits>{TRIGGER_MS}ms: limit+100%, for={DURATION_MS}ms, cooldown=1h"

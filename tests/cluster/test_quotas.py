@@ -52,6 +52,7 @@ async def spend(client: Client, token: str, number: int, grants: dict[int, int])
         await asyncio.sleep(0.2)
 
 
+@pytest.mark.heavy
 def test_delegated_budget_is_spent_exactly_across_failovers(tmp_path, run: Run):
     async def scenario() -> None:
         async with LocalCluster.create(tmp_path, any_ports=True) as cluster:

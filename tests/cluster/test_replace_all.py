@@ -15,7 +15,7 @@ from raftalloc.web.fleet import check_replicas
 from tests.cluster.support import COMMAND, retry_membership_change, wait_for_members
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(700)]
 
 HEARTBEAT_TIMEOUT_S = 15
 

@@ -11,7 +11,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION
 from tests.cluster.support import FREQUENT_SNAPSHOTS, lose_disk_and_replace, run_cli
 from tests.service.rollups.support import age, allocate, history, opened, used
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 
 
 def test_rollups_survive_a_restore_and_a_replacement(tmp_path, run):

@@ -15,7 +15,7 @@ from tools.support.mock_provider.account import Bucket
 from tools.support.mock_provider.server import MockProvider
 from tools.support.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(480)]
 
 AGENTS = campaign(short=4, long=8)
 KILLS = campaign(short=2, long=5)

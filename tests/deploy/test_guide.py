@@ -39,7 +39,7 @@ def test_only_the_blocks_that_download_are_left_out():
     assert re.findall(r"```sh\n(?!# On )(\w+)", GUIDE) == ["python3", "docker"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 @needs_namespaces

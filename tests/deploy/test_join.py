@@ -23,7 +23,7 @@ JOB = """raftalloc run gpu=1 --agent {agent} --wait 2m -- sh -c \
 'mkdir /var/tmp/gpu && echo "$(id -un) $CUDA_VISIBLE_DEVICES" && {work} && rmdir /var/tmp/gpu'"""
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.cluster
 @pytest.mark.timeout(400)
 @needs_namespaces

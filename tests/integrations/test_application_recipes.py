@@ -109,6 +109,7 @@ def test_disconnects_release_everything_under_uvicorn(cluster, manager, run):
     assert {each.end_reason for each in history} == {"RELEASED"}
 
 
+@pytest.mark.heavy
 def test_killed_celery_workers_leave_nothing(cluster, manager):
     command = "celery -A tasks worker --concurrency 2 --without-mingle --without-gossip"
     with (

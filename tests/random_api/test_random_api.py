@@ -180,7 +180,7 @@ async def exercise_after_restore(cluster, world, rng):
     await check_audit(world.manager, events)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.cluster
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.timeout(400)

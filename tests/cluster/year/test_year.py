@@ -15,7 +15,7 @@ from tests.marks import WITHOUT_NUMBA, campaign, skip_or_fail
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 def test_audit_trail_and_accounts_agree_after_a_year(tmp_path):

@@ -74,6 +74,7 @@ async def scraped_costs(member):
     }
 
 
+@pytest.mark.heavy
 @pytest.mark.cluster
 def test_a_month_of_calls_has_one_bill(run, tmp_path, postgres, free_ports):
     today = datetime.fromtimestamp(ShiftedClock(0).wall_ms() / 1000, UTC)

@@ -64,6 +64,7 @@ async def wait_current(client, postgres, redis):
     await until(lambda: postgres.value("SELECT current_at > %s FROM export_status", now))
 
 
+@pytest.mark.heavy
 def test_nothing_is_lost_or_repeated_through_kills(run, tmp_path, postgres, redis):
     servers, granted = {"postgres": postgres, "redis": redis}, []
 

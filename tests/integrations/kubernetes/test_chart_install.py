@@ -21,7 +21,7 @@ from tests.integrations.kubernetes.kubelet import Kubelet, VolumeNotReady
 from tools.support.kubernetes.plane import container, eventually
 from tools.support.namespaces import Forward, needs_namespaces
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, needs_namespaces]
+pytestmark = [pytest.mark.heavy, pytest.mark.cluster, needs_namespaces]
 
 API_SERVICE = "apis/apiregistration.k8s.io/v1/apiservices/v1beta1.external.metrics.k8s.io"
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -175,6 +175,7 @@ def advance_all(plane, system, runs):
     return not Counter(run.advance(pods[run.name], allocations[run.name]) for run in runs)[False]
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_gated_pods_run_like_ungated_ones(plane, system):
     system.kill_controller()

@@ -203,6 +203,7 @@ def test_pods_within_quota_and_headroom_become_unschedulable(site):
     site.system.start()
 
 
+@pytest.mark.heavy
 def test_a_short_quota_holds_through_a_controller_kill_and_a_failover(site):
     system, cluster, finished = site.system, site.system.cluster, []
     for zone in "abc":

@@ -28,7 +28,7 @@ from tools.support import releases
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 COMPLETIONS = {
     "sweep": 4,

@@ -261,6 +261,7 @@ def test_a_group_whose_replacement_fits_nowhere_is_requeued(site):
     assert site.is_deleting(survivor)
 
 
+@pytest.mark.heavy
 def test_jobs_stay_within_a_short_quota_through_controller_kills(site):
     site.add_node()
     cli(site.system, f"quota set {site.namespace} cpu=3")

@@ -17,7 +17,7 @@ REPLAY = "from raftalloc.cli.main import main; main()"
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(240)
 def test_replay_continues_after_failover_and_reports_it(run, tmp_path, trace_file):
     rows = [f"j{n},{n * 10},{20 + n % 50},u{n % 7},,,{1 + n % 3},500,256,,,," for n in range(ROWS)]

@@ -74,7 +74,7 @@ def test_a_fleet_without_gpus_is_refused():
         run_packing([NodeSpec("n", (("cpu", 1000),))], PODS, FGD, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_least_waste_beats_the_published_results():
     if not (TRACES / "openb_default.csv").is_file():
         pytest.skip("needs the openb trace in the TRACES directory")

@@ -15,7 +15,7 @@ from tests.cluster.support import run_cli
 from tests.service.recovery import faults
 from tools.support.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(400)]
 
 OPTION = "RAFTALLOC_RECOVERY_PAUSE_AT"
 QUEUED = 7  # The exit code of a request that waits.

@@ -37,7 +37,7 @@ def run_bench(tmp_path, monkeypatch):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(200)
 def test_raft_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
     report = run_bench("raft")
@@ -52,7 +52,7 @@ def test_raft_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
     assert list((tmp_path / "local").iterdir()) == [], "data is removed"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "name", ["queue", "preemption", "quota", "scale", "telemetry", "fleet", "wire"]
 )
@@ -62,7 +62,7 @@ def test_benchmark_reports_positive_figures(name, run_bench):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
     figures = run_bench("proxy")["proxy"]
     for name in "proxy_rate", "bare_rate", "memory_50_streams_1KB_prompts":
@@ -70,7 +70,7 @@ def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
     report = run_bench("busy", "--case", "deep")
     for name in "grants_per_cpu", "from_queue", "medium_p99", "critical_p99", "rollup_cpu":
@@ -109,7 +109,7 @@ def _sigint_not_ignored():
 
 @pytest.mark.usefixtures("_sigint_not_ignored")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_signal_interrupts_cpu_bound_benchmark(number, tmp_path):
     with subprocess.Popen(
         [sys.executable, "-m", "tools.bench", "queue"],

@@ -24,7 +24,7 @@ SIZE = 100
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", BATCHES)
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_peer_batches_pass_the_audit(run: Run, name: str, tmp_path: Path) -> None:
     async def scenario(directory: Path) -> None:
         async with PEERS[name].started(directory) as running:

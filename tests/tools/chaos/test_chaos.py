@@ -65,6 +65,7 @@ def test_command_passes_every_check_and_removes_its_data(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["report.json"], "data is removed"
 
 
+@pytest.mark.heavy
 @cluster_test
 def test_planted_bugs_fail_their_checks(tmp_path):
     """One run finds them all. `no-sync` needs a power cut, and `wall-clock` a clock step."""
@@ -75,6 +76,7 @@ def test_planted_bugs_fail_their_checks(tmp_path):
     assert failed == {BUGS[name].check for name in names}, result.stderr
 
 
+@pytest.mark.heavy
 @cluster_test
 def test_power_cut_without_encryption_loses_no_write(tmp_path, run):
     rounds = campaign(short=1, long=2)
@@ -103,6 +105,7 @@ async def power_cut(directory: Path, **options: Any) -> Report:
         pytest.skip(str(error))
 
 
+@pytest.mark.heavy
 @cluster_test
 def test_etcd_failover_is_measured(tmp_path, run, program):
     program("etcd")

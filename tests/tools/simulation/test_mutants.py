@@ -132,7 +132,7 @@ def test_every_mutant_is_described_and_tested():
     assert all(each.description and each.defect and each.faults for each in MUTANTS.values())
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutant", sorted(BY_SEED))
 def test_random_seed_catches_mutant(mutant, worker):

@@ -40,7 +40,7 @@ def simulate(
     return done.returncode, json.loads(done.stdout), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_short_runs_exercise_every_client_without_violations():
     start, seeds = campaign(short=(13, 10), long=(0, 23))  # Both ranges include every client.
     code, report, output = simulate("--start", str(start), "--seeds", str(seeds), "--seconds", "6")
@@ -62,7 +62,7 @@ def test_short_runs_exercise_every_client_without_violations():
     assert sum(report["faults"].values()) > 2.5 * seeds
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_stalls_end_only_abandoned_leases():
     seeds = campaign(short=2, long=30)  # Seed 0 has one replica, and seed 1 has three.
     code, report, output = simulate("--seeds", str(seeds), "--seconds", "25", "--faults", "stall")
@@ -82,7 +82,7 @@ def test_time_limit_is_reported_and_fails_only_with_all_seeds():
     assert simulate(*arguments, "--all-seeds")[0] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_bit_flip_is_detected_and_does_not_spread():
     seeds = campaign(short=3, long=6)
     code, report, output = simulate(
@@ -95,7 +95,7 @@ def test_bit_flip_is_detected_and_does_not_spread():
     assert 0 < detected / flips < 100, "mean entries until detection"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_run_does_not_depend_on_hash_seed_or_allocator():
     arguments = ("--start", "3", "--seeds", "2", "--seconds", "4", "--verbose")
     _, _, first = simulate(*arguments, hash_seed="1")
@@ -104,7 +104,7 @@ def test_run_does_not_depend_on_hash_seed_or_allocator():
     assert first == second
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_seed_does_not_depend_on_earlier_seeds():
     def trace(*arguments):
         _, _, output = simulate(*arguments, "--seconds", "8", "--verbose")
