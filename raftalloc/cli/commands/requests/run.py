@@ -22,18 +22,18 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, send_as_caller
-from raftalloc.cli.job.environment import (
+from raftalloc.cli.job.labels import add_job_labels
+from raftalloc.cli.job.process import SIGNAL_EXIT_BASE, Job
+from raftalloc.cli.job.supervisor import Supervisor, notify
+from raftalloc.cli.job.use_meter import UseMeter
+from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_request
+from raftalloc.client.handles.environment import (
     AGENT_ID,
     AGENT_TYPE,
     WORKFLOW_ID,
     build_environment,
     inherited,
 )
-from raftalloc.cli.job.labels import add_job_labels
-from raftalloc.cli.job.process import SIGNAL_EXIT_BASE, Job
-from raftalloc.cli.job.supervisor import Supervisor, notify
-from raftalloc.cli.job.use_meter import UseMeter
-from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_request
 from raftalloc.client.handles.nesting import ENCLOSING_ID, enclosing_tokens
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,

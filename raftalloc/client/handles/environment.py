@@ -34,13 +34,19 @@ def build_environment(
     allocation: Allocation, devices: str, suppliers: dict[str, str]
 ) -> dict[str, str]:
     """Return the command's environment. It keeps the kinds that only an enclosing job holds."""
+    kinds = allocation.allocated_resources
+    replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in kinds)
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(replaced)}
+    return kept | job_variables(allocation, devices, suppliers)
+
+
+def job_variables(
+    allocation: Allocation, devices: str, suppliers: dict[str, str]
+) -> dict[str, str]:
+    """Return the variables that a grant adds to this process's environment."""
     amounts = allocation.allocated_resources
     own = f"{allocation.id}:{allocation.fencing_token}"
-    replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in amounts)
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith(replaced)
-    }
-    environment |= amount_variables(allocation) | suppliers
+    environment = amount_variables(allocation) | suppliers
     environment |= {
         _DEVICES: devices or inherited(_DEVICES),
         AGENT_ID: allocation.agent_id,
