@@ -7,6 +7,8 @@ import pwd
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.handles.holders import PROJECT_LABEL, format_age
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -29,9 +31,9 @@ def add_job_labels(request: allocator_pb2.AllocateRequest, program: str) -> None
 
 def job_columns(allocations: Sequence[types_pb2.Allocation]) -> dict[str, list[str]]:
     """Return the cells by column name, or no columns if none of the allocations is a job."""
-    return {
+    columns = {
         name: [allocation.labels.get(key, "-") for allocation in allocations]
-        for name, key in (("USER", USER), ("PROGRAM", PROGRAM))
+        for name, key in (("USER", USER), ("PROGRAM", PROGRAM), ("PROJECT", PROJECT_LABEL))
         if any(key in allocation.labels for allocation in allocations)
     }
 
@@ -41,3 +43,6 @@ def _user_name() -> str:
         return pwd.getpwuid(os.getuid()).pw_name
     except KeyError:  # Containers often run as a user without an entry.
         return str(os.getuid())
+    if "PROJECT" in columns and any(allocation.granted_ms for allocation in allocations):
+        columns["AGE"] = list(map(format_age, allocations))
+    return columns

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import RaftallocError
+from raftalloc.values.times import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.client.model.results import Refusal
 
+PROJECT_LABEL: Final = "mcp.project"
+"""The directory that a coding agent works in, which its ID does not show."""
 NAMES_MAX: Final = 3
 LOOKUP_TIMEOUT_S: Final = 1.0
 _PAGES_MAX: Final = 5
@@ -72,10 +76,12 @@ def describe_holders(
     own_grants = set(_OWN_GRANTS.copy())
     amounts: Counter[tuple[str, bool]] = Counter()
     unbounded = set()
+    origins: dict[tuple[str, bool], str] = {}
     for allocation in allocations:
         if kind in allocation.resources:
             holder = allocation.agent_id, (allocation.id, allocation.granted_ms) in own_grants
             amounts[holder] += allocation.resources[kind]
+            origins.setdefault(holder, _describe_origin(allocation))
             if not (allocation.lease_ttl_ms or allocation.ends_ms):
                 unbounded.add(holder)
     names = []
@@ -85,5 +91,21 @@ def describe_holders(
         agent, is_own = holder
         lease = ", no lease" if holder in unbounded else ""
         process = own if is_own else ""
-        names.append(f"{agent} ({format_quantity(kind, amount)}{lease}){process}")
+        names.append(f"{agent} ({format_quantity(kind, amount)}{lease}{origins[holder]}){process}")
     return f"holders of {kind} include {', '.join(names)}" if names else ""
+
+
+def _describe_origin(allocation: types_pb2.Allocation) -> str:
+    """Give a coding agent's project and the age of its grant, which it may have forgotten."""
+    if not (project := allocation.labels.get(PROJECT_LABEL)):
+        return ""
+    return f", project {project}, held for {format_age(allocation)}"
+
+
+def format_age(allocation: types_pb2.Allocation) -> str:
+    """Format the time since the grant, or a dash unless it is held."""
+    if not allocation.granted_ms or allocation.ended_ms:
+        return "-"
+    now_s = int(time.time())  # noqa: TID251 - only for display
+    age_s = max(1, now_s - allocation.granted_ms // 1000)
+    return format_duration(age_s * 1000)

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from mcp.server.mcpserver import Context, MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
-from pydantic import Field, WithJsonSchema
+from pydantic import BeforeValidator, Field, WithJsonSchema
 
 from raftalloc import __version__
 from raftalloc.errors import RaftallocError
@@ -34,7 +34,19 @@ Resources = Annotated[
         'in GB. gpu is cards (1), a share of one ("1/3"), or memory on one ("10Gi"). status lists the kinds.'
     ),
 ]
-Id = Annotated[int, Field(description="The id from acquire.", strict=True)]
+
+
+def _parse_id(value: object) -> object:
+    """Accept digits as text, which is how some clients send numbers."""
+    return int(value) if isinstance(value, str) and value.isdecimal() else value
+
+
+Id = Annotated[
+    int,
+    Field(description="The id from acquire.", strict=True),
+    BeforeValidator(_parse_id),
+    WithJsonSchema({"type": ["integer", "string"]}),
+]
 WaitSeconds = Annotated[
     float, Field(ge=0, le=3600, strict=True, description="How long this call may wait.")
 ]
@@ -72,7 +84,7 @@ def build_server(tools: Tools) -> MCPServer[Any]:
         """Get resources on this machine, all or none, and hold them until release. Runs nothing.
 
         If state is "granted", export env for your job. If it is "waiting", call wait with the id.
-        If the call times out without an id, repeat it: it keeps its place in the queue.
+        If the call times out without an id, repeat it at once: it keeps its place in the queue.
         """
         options = {"resources": resources, "priority": priority, "duration": duration or None}
         return await _answer(tools.acquire(options, wait_seconds, _reporter(context)))

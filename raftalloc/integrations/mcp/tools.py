@@ -1,26 +1,29 @@
 """The behaviour of the MCP tools, without the protocol.
 
 A request runs in a task of its own, so it keeps its place in the queue when a tool call ends or is
-cancelled. A *ticket* names it from then on, whether it is pending or granted.
+cancelled. A *ticket* tracks it, pending or granted. Tools name it by the cluster's request ID, which no
+other request has, even after this server restarts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.gpu_cards import card_sizes, list_cards
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.holders import describe_holders, find_holders
+from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.environment import job_variables
+from raftalloc.client.handles.holders import PROJECT_LABEL, describe_holders, find_holders
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, unknown_host
-from raftalloc.client.handles.variables import SUPPLIER, amount_variables, supplier_variables
+from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.client.model.placement import Terms
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.errors import InvalidRequest, RaftallocError
@@ -36,29 +39,46 @@ Report = Callable[[float, str], Awaitable[None]]
 AGENT_TYPE: Final = "mcp"
 UNCOLLECTED_S: Final = 300.0
 """How long a grant is kept if no call comes for it, as when the agent has forgotten its request."""
+ABANDONED_S: Final = 10.0
+"""The same, if the last call for it was cancelled or failed."""
 PROGRESS_INTERVAL_S: Final = 5.0
 TICKETS_MAX: Final = 64
 _FIRST_ANSWER_S: Final = 1.0
 _POLL_S: Final = 0.2
 _PROVIDERS_MAX: Final = 20
+_PROJECT_LENGTH_MAX: Final = 64
 _TICKET_LABEL: Final = "mcp.ticket"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Ticket:
     """One request.
 
     `callers` counts the calls that are waiting for it. It `has_owner` once a call has returned its ID.
+    It has several `ids` if it lapsed in the queue and was submitted again.
     """
 
-    id: int
     options: Mapping[str, Any]
+    ids: list[int] = field(default_factory=list)
     label: str = field(default_factory=lambda: os.urandom(8).hex())
     task: asyncio.Task[Allocation] = field(init=False)
-    expiry: asyncio.Task[None] = field(init=False)
+    expiry: asyncio.Task[None] | None = None
     has_owner: bool = False
     is_collected: bool = False
     callers: int = 0
+
+    @property
+    def id(self) -> int:
+        """The request's ID, or 0 until that is known."""
+        return self.ids[-1] if self.ids else 0
+
+    def record_id(self, request_id: int) -> None:
+        if request_id > self.id:
+            self.ids.append(request_id)
+
+    def cancel_expiry(self) -> None:
+        if self.expiry is not None:
+            self.expiry.cancel()
 
     @property
     def allocation(self) -> Allocation | None:
@@ -76,52 +96,30 @@ class Tools:
         self._agent_id = agent_id or f"{AGENT_TYPE}_{os.getpid()}"
         self._agent_type = agent_type or ("" if agent_id else None)
         self._lease_s = lease_s
-        self._tickets: dict[int, _Ticket] = {}
-        self._ids = itertools.count(1)
+        self._tickets: dict[str, _Ticket] = {}
+        self._project = _project_name()
 
     async def acquire(self, options: Mapping[str, Any], seconds: float, report: Report) -> Result:
         """Queue a request and wait for it. A repeat resumes an equal one whose call was cut off."""
         for ticket in self._tickets.values():
             is_open = ticket.allocation is not None or not ticket.task.done()
             if is_open and ticket.options == options and not (ticket.has_owner or ticket.callers):
-                return await self.wait(ticket.id, seconds, report)
+                return await self._attend(ticket, seconds, report)
         if len(self._tickets) >= TICKETS_MAX:
             raise InvalidRequest("resources", f"{TICKETS_MAX} requests are open", "release some")
-        ticket = _Ticket(next(self._ids), options)
+        ticket = _Ticket(options)
         ticket.task = asyncio.create_task(self._request(ticket))
-        ticket.expiry = asyncio.create_task(self._expire(ticket))
-        self._tickets[ticket.id] = ticket
-        return await self.wait(ticket.id, seconds, report)
+        self._tickets[ticket.label] = ticket
+        return await self._attend(ticket, seconds, report)
 
     async def wait(self, ticket_id: int, seconds: float, report: Report) -> Result:
         """Return the grant, or the request's place in the queue after `seconds`."""
-        ticket = self._find(ticket_id)
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        ticket.callers += 1
-        try:
-            step = min(_FIRST_ANSWER_S, max(seconds, _POLL_S))
-            while not (await asyncio.wait([ticket.task], timeout=step))[0]:
-                pending = await self._look_up(ticket)
-                waited = loop.time() - started_at
-                step = _POLL_S
-                if pending is None:  # It is on its way into the queue, or out of it.
-                    continue
-                if waited >= seconds:
-                    reasons = await self._explain(pending)
-                    advice = "call wait with this id to keep waiting, or release to give up"
-                    ticket.has_owner = True
-                    return {"id": ticket.id, **reasons, "next": advice}
-                await report(waited, f"id {ticket.id} is waiting at position {pending.position}")
-                step = min(PROGRESS_INTERVAL_S, seconds - waited)
-            return await self._collect(ticket)
-        finally:
-            ticket.callers -= 1
+        return await self._attend(self._find(ticket_id), seconds, report)
 
     async def release(self, ticket_id: int) -> Result:
         """Release a grant, or withdraw a pending request."""
         ticket = self._find(ticket_id)
-        ticket.expiry.cancel()
+        ticket.cancel_expiry()
         lost = ticket.allocation and ticket.allocation.lost
         await self._end(ticket)
         warning = {"warning": f"it had been lost earlier: {lost}"} if lost else {}
@@ -135,6 +133,8 @@ class Tools:
 
     async def status(self) -> Result:
         """Return the capacity that this machine's requests can use, and the client's tickets."""
+        for ticket in [each for each in self._tickets.values() if not each.id]:
+            await self._look_up(ticket)
         hostname = os.uname().nodename
         nodes = [
             node
@@ -147,6 +147,7 @@ class Tools:
             "yours": [
                 {"id": each.id, "resources": each.options["resources"], **_state(each)}
                 for each in self._tickets.values()
+                if each.id
             ],
         }
         if len(nodes) > _PROVIDERS_MAX:
@@ -159,15 +160,49 @@ class Tools:
         """Release everything."""
         tickets = list(self._tickets.values())
         for ticket in tickets:
-            ticket.expiry.cancel()
+            ticket.cancel_expiry()
         await asyncio.gather(*map(self._end, tickets))
 
     def _find(self, ticket_id: int) -> _Ticket:
-        if ticket_id not in self._tickets:
-            known = ", ".join(map(str, self._tickets))
-            remedy = f"the open ids are {known}" if known else "call acquire for a new one"
-            raise InvalidRequest("id", f"{ticket_id} is unknown or has ended", remedy)
-        return self._tickets[ticket_id]
+        for ticket in self._tickets.values():
+            if ticket_id in ticket.ids:
+                return ticket
+        known = ", ".join(str(each.id) for each in self._tickets.values() if each.id)
+        remedy = f"the open ids are {known}" if known else "call acquire for a new one"
+        raise InvalidRequest("id", f"{ticket_id} is not yours or has ended", remedy)
+
+    async def _attend(self, ticket: _Ticket, seconds: float, report: Report) -> Result:
+        """Wait for a request. Its grant can expire only while no call does so."""
+        ticket.cancel_expiry()
+        ticket.callers += 1
+        keep_s = ABANDONED_S
+        try:
+            result = await self._wait(ticket, seconds, report)
+            keep_s = UNCOLLECTED_S
+            return result
+        finally:
+            ticket.callers -= 1
+            if ticket.label in self._tickets and not (ticket.callers or ticket.is_collected):
+                ticket.expiry = asyncio.create_task(self._expire(ticket, keep_s))
+
+    async def _wait(self, ticket: _Ticket, seconds: float, report: Report) -> Result:
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        step = min(_FIRST_ANSWER_S, max(seconds, _POLL_S))
+        while not (await asyncio.wait([ticket.task], timeout=step))[0]:
+            pending = await self._look_up(ticket)
+            waited = loop.time() - started_at
+            step = _POLL_S
+            if pending is None:  # It is on its way into the queue, or out of it.
+                continue
+            if waited >= seconds:
+                reasons = await self._explain(pending)
+                advice = "call wait with this id to keep waiting, or release to give up"
+                ticket.has_owner = True
+                return {"id": ticket.id, **reasons, "next": advice}
+            await report(waited, f"id {ticket.id} is waiting at position {pending.position}")
+            step = min(PROGRESS_INTERVAL_S, seconds - waited)
+        return await self._collect(ticket)
 
     async def _request(self, ticket: _Ticket) -> Allocation:
         if self._agent_type is None:
@@ -178,19 +213,19 @@ class Tools:
             local=True,
             wait=True,
             lease_ttl=self._lease_s,
-            terms=Terms(labels={_TICKET_LABEL: ticket.label}),
+            terms=Terms(labels={_TICKET_LABEL: ticket.label, PROJECT_LABEL: self._project}),
             **ticket.options,
         )
+        ticket.record_id(allocation.request_id)
         return allocation
 
-    async def _expire(self, ticket: _Ticket) -> None:
+    async def _expire(self, ticket: _Ticket, seconds: float) -> None:
         await asyncio.wait([ticket.task])
-        await asyncio.sleep(UNCOLLECTED_S)
-        if not ticket.is_collected:
-            await self._end(ticket)
+        await asyncio.sleep(seconds)
+        await self._end(ticket)
 
     async def _end(self, ticket: _Ticket) -> None:
-        self._tickets.pop(ticket.id, None)
+        self._tickets.pop(ticket.label, None)
         ticket.task.cancel()
         await asyncio.shield(_release(ticket))
 
@@ -198,8 +233,8 @@ class Tools:
         if ticket.task.cancelled():
             return {"id": ticket.id, "state": "released"}
         if error := ticket.task.exception():
-            self._tickets.pop(ticket.id, None)
-            ticket.expiry.cancel()
+            self._tickets.pop(ticket.label, None)
+            ticket.cancel_expiry()
             raise error
         allocation = ticket.task.result()
         result = {"id": ticket.id, **_state(ticket)}
@@ -209,26 +244,19 @@ class Tools:
         return result
 
     async def _variables(self, allocation: Allocation) -> dict[str, str]:
-        variables = amount_variables(allocation)
-        if allocation.devices:
-            variables["CUDA_VISIBLE_DEVICES"] = allocation.cuda_visible_devices
-        if cores := allocation.allocated_resources.get("cpu"):
-            variables["OMP_NUM_THREADS"] = str(max(1, int(cores)))
         suppliers = await supplier_variables(self._manager.client, allocation)
-        return variables | {
-            name: value
-            for name, value in suppliers.items()
-            if not (name.startswith(SUPPLIER) and value == allocation.node_id)
-        }
+        return job_variables(allocation, allocation.cuda_visible_devices, suppliers)
 
     async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
         request = allocator_pb2.ListRequest(
             agent_id=self._agent_id, state=types_pb2.Allocation.STATE_WAITING
         )
         pending = [each async for each in self._manager.client.allocator.list_all(request)]
-        return next(
-            (each for each in pending if each.labels.get(_TICKET_LABEL) == ticket.label), None
-        )
+        for each in pending:
+            if each.labels.get(_TICKET_LABEL) == ticket.label:
+                ticket.record_id(each.request_id)
+                return each
+        return None
 
     async def _explain(self, pending: types_pb2.Allocation) -> Result:
         result: Result = {"state": "waiting", "position": pending.position}
@@ -242,10 +270,19 @@ class Tools:
         return result
 
 
+def _project_name() -> str:
+    """Name the directory in which the editor started this server, as a valid label."""
+    try:
+        name = Path.cwd().name or "/"
+    except OSError:  # It has been deleted.
+        return "?"
+    return "".join(each if each.isprintable() else "?" for each in name[:_PROJECT_LENGTH_MAX])
+
+
 async def _release(ticket: _Ticket) -> None:
     await asyncio.wait([ticket.task])
     if ticket.allocation is not None:
-        await discard(ticket.allocation)
+        await discard(ticket.allocation, CLEANUP_TIMEOUT_S)
 
 
 def _state(ticket: _Ticket) -> Result:

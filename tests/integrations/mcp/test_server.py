@@ -9,11 +9,12 @@ from contextlib import asynccontextmanager
 import pytest
 from mcp import Client, MCPError, StdioServerParameters
 
-from raftalloc import ResourceManager
+from raftalloc import Rejected, ResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.integrations.mcp import tools
 from raftalloc.integrations.mcp.server import build_server
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
+from tests.manager.fleet import until_pending
 
 pytestmark = pytest.mark.slow
 
@@ -94,8 +95,8 @@ def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path
             first.cancel()
             await asyncio.wait([first])
             with pytest.raises(MCPError):
-                await client.call_tool("wait", {"id": 1}, read_timeout_seconds=0.1)
-            assert "trainer (1)" in (await call(client, "explain", id=1))["why"]
+                await client.call_tool("wait", {"id": pending.request_id}, read_timeout_seconds=0.1)
+            assert "trainer (1)" in (await call(client, "explain", id=pending.request_id))["why"]
             await held.release()
             granted = await call(client, "acquire", resources=GPU)
             assert granted["env"]["RAFTALLOC_ALLOCATION_ID"] == str(pending.request_id)
@@ -126,6 +127,51 @@ def test_grant_that_no_call_collects_is_released(run, tmp_path, monkeypatch):
     run(scenario())
 
 
+def test_grant_of_a_cancelled_call_passes_to_the_next_agent(run, tmp_path, monkeypatch):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            held = await manager.acquire(gpu=1, agent_id="trainer")
+            cancelled = asyncio.create_task(call(client, "acquire", resources=GPU))
+            await until_pending(manager, f"mcp_{os.getpid()}")
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            await held.release()
+            assert await manager.acquire(gpu=1, agent_id="trainer", wait=True)
+
+    monkeypatch.setattr(tools, "ABANDONED_S", 0)
+    run(scenario())
+
+
+def test_id_from_before_a_restart_releases_nothing(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, _):
+            old = await call(client, "acquire", resources={"cpu": 1})
+        async with in_process(tmp_path) as (client, manager):
+            new = await call(client, "acquire", resources=GPU)
+            assert (await client.call_tool("release", {"id": old["id"]})).is_error
+            (held,) = await manager.allocations_of(f"mcp_{os.getpid()}", keep_alive=False)
+            assert held.request_id == new["id"]
+            released = await call(client, "release", id=str(new["id"]))
+            assert released == {"id": new["id"], "state": "released"}
+
+    run(scenario())
+
+
+def test_holder_shows_its_project_and_its_own_job_sees_a_deadlock(run, tmp_path, monkeypatch):
+    async def scenario():
+        async with in_process(tmp_path / "data") as (client, manager):
+            granted = await call(client, "acquire", resources=GPU)
+            with pytest.raises(Rejected, match=rf"project {tmp_path.name}, held for \d"):
+                await manager.acquire(gpu=1, agent_id="trainer")
+            for name, value in granted["env"].items():
+                monkeypatch.setenv(name, value)
+            with pytest.raises(Rejected, match="deadlock"):
+                await manager.acquire(gpu=1, agent_id="trainer")
+
+    monkeypatch.chdir(tmp_path)
+    run(scenario())
+
+
 def test_status_and_variables_name_what_is_free_and_granted(run, tmp_path):
     async def scenario():
         async with in_process(tmp_path) as (client, manager):
@@ -151,6 +197,8 @@ def test_invalid_arguments_name_the_field(run, tmp_path):
         ("acquire", {"resources": GPU, "duration": "soon"}, "duration"),
         ("acquire", {"resources": GPU, "timeout": 1}, "timeout"),
         ("release", {"id": 99}, "id"),
+        ("release", {"id": "first"}, "id"),
+        ("release", {"id": True}, "id"),
     ]
 
     async def scenario():
