@@ -69,7 +69,6 @@ async def remove_first(client: Client, cluster: LocalCluster) -> None:
     assert all(member.voter for member in members.values())
 
 
-@pytest.mark.heavy
 def test_replacing_adding_and_removing_replicas_loses_nothing(tmp_path, run):
     async def scenario() -> None:
         async with LocalCluster.create(tmp_path, any_ports=True) as cluster:

@@ -292,7 +292,6 @@ async def leaders_of(cluster: LocalCluster) -> set[str | None]:
     return {getattr(status, "leader_id", None) for status in (await cluster.statuses()).values()}
 
 
-@pytest.mark.heavy
 def test_ca_rotation_under_load_needs_no_restart(cluster: LocalCluster, run: Run):
     async def scenario() -> None:
         own = cluster.tls

@@ -269,7 +269,6 @@ def test_a_killed_controller_catches_up(site):
     check_workload(site)
 
 
-@pytest.mark.heavy
 def test_the_controller_outlives_an_api_server_restart(site):
     start_workload(site)
     (controller,) = site.system.controllers
@@ -300,7 +299,6 @@ def test_controller_moves_to_a_renewed_certificate(site):
     assert site.logged("Granted") == {"before": 1, "after": 1}
 
 
-@pytest.mark.heavy
 def test_two_controllers_grant_each_pod_once_through_a_failover_and_a_kill(site):
     system, cluster = site.system, site.system.cluster
     for _ in range(2):

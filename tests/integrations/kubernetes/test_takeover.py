@@ -28,7 +28,7 @@ from tools.support import releases
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 COMPLETIONS = {
     "sweep": 4,
@@ -55,6 +55,7 @@ def use_release(version, monkeypatch):
     monkeypatch.chdir(released)
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("version", [each for each in upgrade_sources() if each >= "0.3.0"])
 def test_jobs_of_the_released_controller_finish_under_the_new_one(
@@ -185,6 +186,7 @@ def test_running_pods_are_charged_again_after_a_restore(plane, namespace, tmp_pa
         eventually(lambda: running_jobs(site) == {"second"})
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_the_controller_takes_over_from_the_released_one(
     plane, namespace, tmp_path, monkeypatch, request
