@@ -39,7 +39,7 @@ def test_ledger_balances_over_any_period_of_a_random_log(seed: int):
         assert_balanced(log, from_ms, until_ms)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=4)))
 def test_the_ledger_balances_with_every_kind_of_reservation(seed: int):
     cluster = reservation_walk.walk(seed, 80)

@@ -142,7 +142,7 @@ def grants_after(harness: Harness, *batch: commands.Command) -> list[Granted]:
     return harness.last_events(Granted)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(max_examples=campaign(short=8, long=50), deadline=None)
 @given(
     parents=trees(), data=st.data(), weights=st.lists(st.sampled_from((500, 1000, 3000)), min_size=8, max_size=8)

@@ -91,7 +91,7 @@ def started(capacity: int, unit: int, types: dict[str, tuple[int, int, int]]) ->
     return {name: granted.count(name) for name in types}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("case", CASES)
 def test_exact_max_min_shares_by_weight(case):
     capacity, unit, types = CASES[case]
@@ -109,7 +109,7 @@ def two_rounds(capacity: int, requested: list[int]) -> list[Fraction]:
     return [top if each > part else Fraction(each) for each in requested]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("case", "published"),
     [
@@ -128,7 +128,7 @@ def test_shares_never_exceed_demand_unlike_doorman(case, published):
     assert sum(ours) == sum(theirs) == capacity
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_doorman_inflating_unmet_demand_changes_nothing():
     requested = {"a": 1000, "b": 50, "c": 10}
     part = Fraction(120, 3)

@@ -49,7 +49,7 @@ def test_no_container_grows_during_a_month_of_unique_names():
     assert find_growth(RULES_VERSION) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_count_detects_the_growth_under_rules_3():
     grown = find_growth(RULES_3)
     assert "state.quotas.names" in grown

@@ -15,7 +15,7 @@ from raftalloc.core.scheduler import admission
 from tests.core.oracle.explanations import check_explanation
 from tests.core.support.replicas import AllReplicas
 from tests.core.support.walk import Walk
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 from tools.support.choices import HypothesisRandom, SeededRandom
 
 STEPS = campaign(short=100, long=300)
@@ -64,7 +64,7 @@ class RandomCommands(RuleBasedStateMachine):
         action(self.walk, HypothesisRandom(data))
 
 
-TestRandomCommands = pytest.mark.slow(pytest.mark.timeout(600)(RandomCommands.TestCase))
+TestRandomCommands = pytest.mark.heavy(pytest.mark.timeout(600)(RandomCommands.TestCase))
 TestRandomCommands.settings = settings(
     max_examples=campaign(short=10, long=300),
     stateful_step_count=campaign(short=40, long=80),
@@ -89,13 +89,13 @@ def run_walk(seed, replicas):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=4, long=100))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=4, long=100))))
 def test_seeded_walk_satisfies_the_oracle(seed):
     """These logs are longer than those that Hypothesis generates."""
     assert run_walk(seed, None if seed % 4 else AllReplicas).events(Granted)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=50)))
 def test_replicas_agree_when_settle_defers_work(seed, monkeypatch):

@@ -9,12 +9,12 @@ from raftalloc.core.model.commands import Tick
 from raftalloc.core.model.rules import RULES
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.settle_loops import REQUEUED, budgeted_reservation
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 from tools.statemachine.replicas import COMMANDS_PER_SEED, Replicas, run_seed
 from tools.statemachine.workload import GENERATORS
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=6, long=400))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=6, long=400))))
 def test_random_commands_pass_every_check(seed):
     assert run_seed(seed) >= COMMANDS_PER_SEED
 
@@ -25,7 +25,7 @@ def test_command_without_a_generator_fails(monkeypatch):
         run_seed(0)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_missed_wakeup_is_detected(monkeypatch):
     monkeypatch.setattr(invalidation, "_wake_quota", lambda *_: None)
     with pytest.raises(AssertionError, match="diverged"):

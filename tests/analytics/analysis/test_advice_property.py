@@ -14,7 +14,7 @@ from raftalloc.core.model.events import Granted
 from tests.analytics.analysis.advice import causes, for_pool, in_pool, removals
 from tests.analytics.analysis.recorded import HOUR, RecordedLog
 from tests.core.support.commands import allocate, node, quota
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 from tests.replay.counterfactual.support import START_MS, MemoryLog
 
 pytestmark = pytest.mark.slow
@@ -130,7 +130,7 @@ def check_advice(seed):
 
 @pytest.mark.parametrize(
     "seeds",
-    slow_after_first(
+    heavy_after_first(
         [range(2), *(range(n, n + 10) for n in campaign(short=[2], long=[2, 12, 22, 32]))]
     ),
 )
@@ -139,6 +139,7 @@ def test_advice_is_safe_and_finds_what_was_planted(seeds):
         assert results.count(True) >= 9 * results.count(False)
 
 
+@pytest.mark.heavy
 def test_removal_delays_nothing_in_a_running_or_a_rebuilt_cluster():
     # The first five have close placements or fair shares, which other fleet totals would tip.
     for seed in (29, 85, 112, 213, 322, *range(400, 400 + campaign(short=0, long=300))):

@@ -57,7 +57,7 @@ def is_working_hour(hour):
     return (hour // 24 + 4) % 7 < 5 and 9 <= hour % 24 < 17
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("budgets", "spend", "is_active"),
     [

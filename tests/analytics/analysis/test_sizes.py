@@ -139,7 +139,7 @@ def run_jobs(jobs, resized):
     return sizes(log)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_no_job_exceeds_its_suggested_memory_and_oversized_jobs_get_advice():
     advised, runs = 0, campaign(short=20, long=200)
     for seed in range(runs):

@@ -47,7 +47,7 @@ def test_reports_equal_the_ledger(seed: int, monkeypatch):
     assert_reports_match(log, Reader(fold, fold.now_ms + DAY_MS), periods(log))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=3)))
 def test_reports_equal_the_ledger_with_every_kind_of_reservation(seed: int):
     log = reservation_walk.walk(seed, 80).history

@@ -293,7 +293,7 @@ def test_the_size_limit_removes_detail_first_and_keeps_totals_exact():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_chunks_read_do_not_grow_with_the_number_of_grants():
     reads = []
     for rate in (200, 2000):

@@ -217,7 +217,7 @@ def test_subtree_gets_no_more_than_it_was_given(seed):
     check_seed(seed, **({} if seed % 15 == 14 else {"replicas": None}))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("name", "fault"),
     [("find_problem", lambda *_: ""), ("with_divided_rights", lambda _, command: command)],

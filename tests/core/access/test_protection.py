@@ -127,6 +127,7 @@ def test_no_sequence_of_bookings_exceeds_the_limit(seed):
     assert 14 * 24 < greedy_hours(seed) <= 31 * 24
 
 
+@pytest.mark.heavy
 def test_property_fails_without_the_limit():
     assert greedy_hours(0, limited_protection=False) > 31 * 24
 

@@ -13,7 +13,7 @@ from raftalloc.core.model.rules import RULES
 from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, quota, quota_with, reserve
 from tests.core.support.harness import Harness
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 from tools.support.choices import SeededRandom
 
 pytestmark = pytest.mark.slow
@@ -159,7 +159,7 @@ def first_difference(seed, **options):
     return next((pair for pair in pairs if pair[0] != pair[1]), None)
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=4, long=500))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=4, long=500))))
 def test_equal_names_change_nothing(seed):
     # Comparing the fast path and restored replicas as well is several times slower.
     assert first_difference(seed, **({} if seed % 10 == 9 else {"replicas": None})) is None

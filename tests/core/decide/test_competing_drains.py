@@ -192,7 +192,7 @@ def random_command(rng, harness):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=4)))
 def test_random_drains_of_a_full_fleet_agree_with_the_reference_model(seed):
     rng = RandomSource(seed, "competing drains")

@@ -72,7 +72,7 @@ def test_removed_nodes_row_can_be_reused_by_a_provider(harness):
     assert harness.submit_at(1003, allocate("a", api_quota=1000)).status == GRANTED
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_ten_thousand_members_start_and_wait():
     """Only deciding and folding are compared, because the full cross-check would be slow."""
     state, folded = new_state(), new_state()

@@ -189,7 +189,7 @@ shares = st.fixed_dictionaries(
     ),
 )
 @settings(max_examples=campaign(short=60, long=240), deadline=None)
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_placement_with_reports_matches_the_reference_model(fleet, steps):
     state, world = new_state(), World()
     blocks: list[list[Command]] = [[node(f"n{row}", **each) for row, each in enumerate(fleet)]]

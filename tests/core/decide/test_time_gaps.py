@@ -33,7 +33,7 @@ def report_of(harness, from_ms=1):
     return build_report(reader, "agent", from_ms, harness.now_ms, level=1, rates=None)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=200)))
 def test_budgets_reports_and_a_plain_sum_agree(seed):
     rng = Random(seed)

@@ -8,7 +8,7 @@ from raftalloc.core.model.pools import POOL_ATTRIBUTE, SetPool
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, node, provider, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 from tools.support.choices import SeededRandom
 
 ORDERS = (c.PRIORITY_WITH_FAIRSHARE, c.PRIORITY_WITH_FAIRSHARE, c.FAIR_SHARE, c.FAIR_TREE)
@@ -44,7 +44,7 @@ def draw_request(rng):
     )
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=4, long=200))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=4, long=200))))
 def test_replicas_and_oracle_agree(seed):
     rng = SeededRandom(seed)
     has_pool = seed % 2 == 1

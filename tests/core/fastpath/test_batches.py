@@ -33,7 +33,7 @@ from tests.core.support.commands import allocate
 from tests.core.support.harness import new_state
 from tests.core.support.replicas import use_kernel
 from tests.core.support.walk import Walk
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first, slow_after_first
 from tools.support.choices import SeededRandom
 
 HANDLED_STATE = {
@@ -78,9 +78,9 @@ def bounds(request, monkeypatch):
         monkeypatch.setattr(sessions, "SEQUENCE_WINDOW", 24)
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=1, long=8))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=1, long=8))))
 @pytest.mark.usefixtures("bounds")
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_paths_agree_on_a_busy_fleet(seed):
     assert busy_walk(seed, 60, Walk.simple_batch).harness.replicas.batched > 60
 

@@ -48,7 +48,7 @@ def random_batch(walk: Walk, rng: RandomSource) -> None:
     walk.flush()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=6)))
 def test_paths_agree_on_arrays_in_a_busy_fleet(seed):
     """Full quotas and nodes admit some members or none, and commands are retried."""

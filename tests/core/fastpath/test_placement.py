@@ -316,7 +316,7 @@ def random_change(rng: SeededRandom, name: str, at_ms: int, feature: str) -> lis
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=4)))
 @pytest.mark.parametrize("feature", ["rules 1", "agent limits", "reservations", "queue"])
 def test_random_workload(feature, seed):

@@ -24,7 +24,7 @@ def over_quota(walk: Walk, rng: RandomSource) -> None:
     walk.submit(rng, allocate(name, cpu=30, wait_ms=600_000))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("order", [commands.FIFO, commands.PRIORITY_WITH_FAIRSHARE])
 @pytest.mark.parametrize("seed", [7, 8])
 def test_commands_are_batched_while_requests_are_pending(seed, order):

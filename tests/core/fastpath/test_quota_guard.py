@@ -142,7 +142,7 @@ def tallied_quotas(walk: Walk, rng: RandomSource) -> None:
     walk.submit(rng, commands.ApplyQuotas((QuotaNode(name, "", allowance=spec),)))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_random_commands_are_batched_under_tallied_budgets():
     assert run_quota_walk(0, 30, tallied_quotas)[0] > 20
 

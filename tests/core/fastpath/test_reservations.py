@@ -214,13 +214,13 @@ def run_workload(replicas, seed, nodes, rounds):
     return in_kernel
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("seed", "nodes", "rules", "preemption"),
     [
         (0, 12, RULES_VERSION, commands.NO_PREEMPTION),
         *(
-            pytest.param(*values, marks=pytest.mark.slow)
+            pytest.param(*values, marks=pytest.mark.heavy)
             for values in (
                 (1, 30, 2, commands.LOWER_PRIORITY),
                 (2, 30, 1, commands.LOWER_PRIORITY),
@@ -272,7 +272,7 @@ def book_all(replicas, nodes):
     return [outcome.subject for outcome in applied.outcomes[nodes:]]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_any_number_of_booked_nodes_is_batched(replicas):
     book_all(replicas, 100)
     events = granted(replicas.submit([allocate(cpu=2)] * 200))

@@ -112,7 +112,7 @@ def run_walk(seed: int, steps: int = STEPS, replicas=None) -> TermsWalk:
     return walk
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_grants_satisfy_their_placement_rules(seed):
@@ -172,7 +172,7 @@ def test_explain_predicts_whether_a_request_is_granted():
         assert bool(started) == (explanation.verdict == FITS_NOW), (command, explanation)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_walks_reach_the_relevant_events():
     wanted, seed = {"Granted", "Preempting", "Promised", "Resized", "Withdrawn", "Aged"}, 20_000

@@ -23,7 +23,7 @@ def assert_free(walk, row, row_id, at_ms, free, device_free):
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=8)))
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_future_free_capacity_matches_the_reference_model(seed):
     walk, rng = Walk(), SeededRandom(7000 + seed)
     walk.setup(rng)

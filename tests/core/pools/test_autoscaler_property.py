@@ -158,7 +158,7 @@ def walk(seed, steps):
     return Counter(map(type, harness.log))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=8)))
 def test_all_work_is_served_within_the_maximum_and_the_pools_return_to_their_minimum(seed):
     counts = walk(seed, 12)

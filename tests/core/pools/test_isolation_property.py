@@ -11,7 +11,7 @@ from tests.core.oracle.pools import IsolationAudit
 from tests.core.pools.harness import PoolHarness
 from tests.core.support.harness import MINUTE
 from tests.core.support.pool_walk import PoolWalk
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first
 
 pytestmark = pytest.mark.slow
 
@@ -66,6 +66,6 @@ def walk(seed, steps):
     return Counter(map(type, harness.log))
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=2, long=10))))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=2, long=10))))
 def test_no_work_enters_a_closed_pool_and_none_waits_for_an_open_one(seed):
     assert walk(seed, 120 if seed else 40)[events.Granted] > 10

@@ -195,12 +195,13 @@ def test_no_request_that_victims_would_admit_is_left_waiting(check, seeds):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(15), pytest.param(range(15, campaign(short=60, long=300)), marks=pytest.mark.slow)],
+    [range(15), pytest.param(range(15, campaign(short=60, long=300)), marks=pytest.mark.heavy)],
 )
 def test_request_starts_within_one_grace_period_with_minimal_victims(seeds):
     assert sum(map(check_against_brute_force, seeds)) > len(seeds) // 6
 
 
+@pytest.mark.heavy
 def test_competing_requests_preempt_nothing_in_vain():
     assert (
         sum(

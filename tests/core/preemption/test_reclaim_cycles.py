@@ -109,7 +109,7 @@ def test_former_cycle_terminates(seed):
     assert_no_cycle(run_until_stable(seed))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_no_victim_preempts_its_preemptor():
     victims = [
         assert_no_cycle(run_until_stable(seed)) for seed in range(campaign(short=150, long=10_000))

@@ -41,7 +41,7 @@ def reported_usage(uses: list[AgentUsage]) -> dict[tuple[str, str], Counter[str]
     }
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_usage_matches_the_grants_in_random_histories():
     seen = 0
     for seed in range(1, 5):

@@ -90,7 +90,7 @@ def test_rejected_reservation_names_the_node(demand):
     assert [each.node_id for each in rejection_for(harness, command).unready] == ["m"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_returning_the_named_nodes_grants_the_request_and_no_others_would():
     layouts = (
         placement_spec.GANG_ANY,

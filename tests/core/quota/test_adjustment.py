@@ -272,7 +272,7 @@ def test_percentages_round_towards_zero_and_amounts_stay_in_bounds():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=3, long=16)))
 def test_replicas_agree_under_random_commands(seed):
     """Applied, folded, restored and batched states have the same bytes and keep the invariants."""

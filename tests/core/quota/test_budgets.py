@@ -196,7 +196,7 @@ def test_mass_preemption_is_spread_over_entries(harness, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=8)))
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_random_history_matches_the_oracle(seed):
     """Mix grants and releases while budgets are set, spent and renewed."""
     walk, rng = Walk(oracle=True), SeededRandom(seed)

@@ -149,7 +149,7 @@ def test_delegated_use_is_counted_once():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("budget", [DAILY, HOURLY])
 def test_restored_replicas_decide_alike(budget):
     harness, rng, now_ms, held = capped(budget), SeededRandom(1), 1, []

@@ -161,7 +161,7 @@ def test_only_the_issuer_can_return_a_delegation(harness):
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=8)))
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_random_history_matches_the_oracle(seed):
     """The oracle derives each balance from the grants alone."""
     walk, rng = Walk(oracle=True), SeededRandom(seed)
@@ -182,7 +182,7 @@ def test_random_history_matches_the_oracle(seed):
 
 
 @pytest.mark.parametrize("seed", range(campaign(short=2, long=12)))
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_random_commands_never_overspend(harness, seed):
     """The invariants sum every delegation after each entry, on applied, folded and restored states."""
     rng, now_ms, tokens = SeededRandom(seed), 0, [""]

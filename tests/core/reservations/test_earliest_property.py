@@ -71,7 +71,8 @@ def check_against_every_start(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(3), pytest.param(range(3, campaign(short=10, long=25)), marks=pytest.mark.slow)]
+    "seeds",
+    [range(3), pytest.param(range(3, campaign(short=10, long=25)), marks=pytest.mark.heavy)],
 )
 def test_earliest_is_the_first_start_that_fits(seeds):
     assert sum(map(check_against_every_start, seeds)) >= len(seeds)

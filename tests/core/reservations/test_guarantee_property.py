@@ -158,7 +158,7 @@ def run_walk(seed, steps):
     return harness
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=6)))
 def test_every_kind_of_reservation_keeps_its_promise(seed):
     harness = run_walk(seed, 100)

@@ -87,7 +87,7 @@ def test_cancelling_before_the_window_ends_no_work(seed):
     assert len(harness.events(Preempting)) == notices
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nightly_draws_start_on_time_and_jobs_end_only_for_them():
     result = nightly.run(seed=1, nodes=4, days=3)
     assert (result.draws, result.late_draws) == (2, 0)

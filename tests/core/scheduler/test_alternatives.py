@@ -108,7 +108,7 @@ def test_alternative_with_an_unknown_kind_reports_it(harness: Harness):
     assert found.changes == (Change("GROW", "n1", "cpu", 5000),)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(max_examples=campaign(short=30, long=120), deadline=None)
 @given(
     seed=st.integers(1, 2),
@@ -225,7 +225,7 @@ wanted = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(max_examples=campaign(short=20, long=80), deadline=None)
 @given(steps=st.lists(st.tuples(st.integers(0, 4_000), wanted), min_size=4, max_size=14))
 def test_replicas_agree_under_random_commands(steps: list[tuple[int, dict[str, Any]]]):

@@ -215,7 +215,7 @@ def run_contention(seed):
     return harness.timed_events(Granted)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=6)))
 def test_replicas_agree_when_holds_compete_and_expire(seed):
     assert run_contention(seed)

@@ -55,6 +55,7 @@ def run_busy_fleet(settings: SetQueue, seed: int) -> list[object]:
     return harness.log
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", SETTINGS)
 def test_screening_changes_no_event(name, monkeypatch):
     screened = run_busy_fleet(SETTINGS[name], seed=1)

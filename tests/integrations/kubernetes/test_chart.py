@@ -246,7 +246,7 @@ def test_the_operators_objects_scrape_every_metrics_port_and_hold_the_shipped_al
     assert "set prometheus.enabled" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.cluster
 def test_controller_gets_its_role_although_a_reservation_awaits_its_nodes(tmp_path):
     nightly = {

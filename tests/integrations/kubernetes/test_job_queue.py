@@ -241,6 +241,7 @@ def test_no_victim_leaves_unless_the_budget_allows_all(site, minimum, cpu):
     assert len(site.pods()) == 4
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_other_zone", [False, True])
 def test_preemptor_with_a_volume_does_not_fail_its_victim(site, request, has_other_zone):
     # A claim that is created right after its volume may take 15 seconds to bind.
@@ -278,6 +279,7 @@ def test_pods_that_kube_scheduler_spares_are_counted_once(site):
     assert job_status(site, "sweep")["succeeded"] == 3
 
 
+@pytest.mark.heavy
 def test_survivors_outlast_the_back_off_for_ignored_failures(site):
     site.add_node()
     rule = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}

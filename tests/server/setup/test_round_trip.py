@@ -179,7 +179,7 @@ def build_random_setup(manager, rng):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(
     max_examples=campaign(short=12, long=200),
     deadline=None,
