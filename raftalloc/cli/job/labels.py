@@ -36,6 +36,9 @@ def job_columns(allocations: Sequence[types_pb2.Allocation]) -> dict[str, list[s
         for name, key in (("USER", USER), ("PROGRAM", PROGRAM), ("PROJECT", PROJECT_LABEL))
         if any(key in allocation.labels for allocation in allocations)
     }
+    if "PROJECT" in columns and any(allocation.granted_ms for allocation in allocations):
+        columns["AGE"] = list(map(format_age, allocations))
+    return columns
 
 
 def _user_name() -> str:
@@ -43,6 +46,3 @@ def _user_name() -> str:
         return pwd.getpwuid(os.getuid()).pw_name
     except KeyError:  # Containers often run as a user without an entry.
         return str(os.getuid())
-    if "PROJECT" in columns and any(allocation.granted_ms for allocation in allocations):
-        columns["AGE"] = list(map(format_age, allocations))
-    return columns

@@ -10,11 +10,12 @@ import pytest
 from mcp import Client, MCPError, StdioServerParameters
 
 from raftalloc import Rejected, ResourceManager
+from raftalloc.cli.job.labels import job_columns
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.integrations.mcp import tools
 from raftalloc.integrations.mcp.server import build_server
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
-from tests.manager.fleet import until_pending
+from tests.manager.fleet import list_allocations, until_pending
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,7 @@ def _one_gpu(cards):  # noqa: F811
 async def in_process(directory):
     async with ResourceManager(data_dir=directory) as manager:
         await manager.start_resource_tracking()
-        offered = tools.Tools(manager, lease_s=60)
+        offered = tools.Tools(lambda: manager, lease_s=60)
         async with Client(build_server(offered)) as client:
             yield client, manager
         await offered.close()
@@ -163,6 +164,8 @@ def test_holder_shows_its_project_and_its_own_job_sees_a_deadlock(run, tmp_path,
             granted = await call(client, "acquire", resources=GPU)
             with pytest.raises(Rejected, match=rf"project {tmp_path.name}, held for \d"):
                 await manager.acquire(gpu=1, agent_id="trainer")
+            columns = job_columns(await list_allocations(manager, f"mcp_{os.getpid()}"))
+            assert list(columns) == ["PROJECT", "AGE"]
             for name, value in granted["env"].items():
                 monkeypatch.setenv(name, value)
             with pytest.raises(Rejected, match="deadlock"):

@@ -84,8 +84,9 @@ def test_unconfirmed_lease_is_reported_until_a_renewal_succeeds(manager, monkeyp
     allocator = manager.client.allocator
     allocate = allocator.allocate
 
-    async def shorten_lease(request):  # On the client only, as if an outage had extended it.
-        response = await allocate(request)
+    # On the client only, as if an outage had extended it.
+    async def shorten_lease(request, **options):
+        response = await allocate(request, **options)
         response.granted.allocations[0].lease_ttl_ms = 100
         return response
 

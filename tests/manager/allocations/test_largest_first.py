@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc import Priority, ResourceRequest, SyncResourceManager
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.handles.acquire import Acquirer
+from raftalloc.client.handles import rollback
 from raftalloc.errors import InvalidRequest
 from tests.manager.fleet import list_allocations, until_pending
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
@@ -63,14 +63,15 @@ def test_cancelling_withdraws_and_releases_the_batch(embedded, run):
 
 @pytest.mark.parametrize("largest_first", [False, True])
 def test_cancelling_waits_for_the_slowest_rollback(embedded, run, monkeypatch, largest_first):
-    withdraw = Acquirer._withdraw
+    withdraw = rollback.withdraw
 
     async def withdraw_slowly(*arguments):
         await asyncio.sleep(next(delays))
         return await withdraw(*arguments)
 
     delays = iter([0, 0.1])
-    monkeypatch.setattr(Acquirer, "_withdraw", withdraw_slowly)
+    monkeypatch.setattr("raftalloc.client.handles.acquire.CANCEL_GRACE_S", 5)
+    monkeypatch.setattr(rollback, "withdraw", withdraw_slowly)
 
     async def scenario():
         async with embedded() as manager:
