@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from contextlib import asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.agent.machine import discover
 from raftalloc.agent.machine_lock import MachineLock
+from raftalloc.agent.registration import find_node
+from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.base.sockets import local_ports
 from raftalloc.client.client import Client
@@ -25,7 +28,7 @@ from raftalloc.errors import ConfigError, Forbidden, RaftallocError
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 
     from raftalloc.config.user import SavedConnection
     from raftalloc.security.files import TlsFiles
@@ -95,15 +98,24 @@ async def longest_lease_s(client: Client) -> int:
 
 
 async def _find_node_id(client: Client) -> str:
-    """Return the ID of this machine's node, or "" if it has none or is lost."""
-    nodes = [node async for node in client.fleet.list_all_nodes()]
-    for node in nodes:
-        if (
-            node.attributes.get("hostname") == os.uname().nodename
-            and node.state != fleet_pb2.Node.STATE_LOST
-        ):
-            return node.node_id
+    """Return the ID of this machine's node, or "" if it has none that is in use or can be granted."""
+    machine = None
+    async with aclosing(_discovered_nodes(client)) as nodes:
+        async for node in nodes:
+            machine = machine or await asyncio.to_thread(discover)
+            is_active = node.state != fleet_pb2.Node.STATE_LOST or any(node.used.values())
+            if is_active and is_same_machine(machine.attributes, node.attributes):
+                return node.node_id
     return ""
+
+
+async def _discovered_nodes(client: Client) -> AsyncGenerator[fleet_pb2.Node]:
+    """Yield the likely node first, which usually saves listing the fleet."""
+    if named := await find_node(client, os.uname().nodename):
+        yield named
+    async for node in client.fleet.list_all_nodes():
+        if HOSTNAME in node.attributes:
+            yield node
 
 
 async def _acquire(lock: MachineLock) -> None:
@@ -139,7 +151,7 @@ async def _check_cluster(cluster: StartedCluster | SavedConnection, sharing_reme
         return
     if isinstance(cluster, StartedCluster):
         name = f"your cluster in {cluster.directory}"
-        removal = f"stop that cluster with `{down_command(cluster.directory)}`"
+        removal = f"let its work end and stop it with `{down_command(cluster.directory)}`"
     elif node_id or cluster.node_id or await asyncio.to_thread(local_ports, cluster.endpoints):
         name = f"the cluster that you joined at {', '.join(cluster.endpoints)}"
         removal = f"have its operator remove the node {node_id}"

@@ -120,16 +120,7 @@ class Connection:
 
     def outage_remedy(self) -> str:
         """Return the way to bring back a stopped cluster, or "" if none is known."""
-        if cluster := clusters.find_known_cluster(self.endpoints):
-            return cluster.outage_remedy()
-        if self.source.kind != "default":
-            return ""
-        for directory in (clusters.find_local_directory(), *clusters.recorded_directories()):
-            if os.path.exists(directory / "data"):
-                return (
-                    f"restart the cluster that you stopped with `{clusters.up_command(directory)}`"
-                )
-        return "create a cluster with `raftalloc up --detach --register`, or set --endpoint"
+        return discovery.outage_adviser(self.endpoints)()
 
     def has_credentials(self) -> bool:
         """Return whether the caller may be a tenant. Without credentials, it is the principal `local`."""

@@ -1,6 +1,6 @@
 """The one rule by which commands, managers and the MCP server find their allocator.
 
-See "Find the allocator" in docs/guides/cli.md. The result never depends on whether a cluster is running,
+See "Connect" in docs/guides/cli.md. The result never depends on whether a cluster is running,
 so an outage cannot send a program to another allocator.
 """
 
@@ -22,7 +22,7 @@ from raftalloc.config.user import connection_path, load_saved_connection
 from raftalloc.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.config.options import Config
     from raftalloc.security.files import TlsFiles
@@ -124,6 +124,13 @@ def find_directory_of(settings: str | Path) -> Path | None:
     return None
 
 
+def outage_adviser(endpoints: Sequence[str]) -> Callable[[], str]:
+    """Return a function that gives the current remedy for an outage at the endpoints, or ""."""
+    if cluster := clusters.find_known_cluster(endpoints):
+        return cluster.outage_remedy
+    return _advise_without_cluster if tuple(endpoints) == DEFAULT_CLUSTER.endpoints else lambda: ""
+
+
 def included_files(path: Path) -> list[Path]:
     included = Document.read(path).values.get("include", [])
     names = included if isinstance(included, list) else [included]
@@ -132,6 +139,15 @@ def included_files(path: Path) -> list[Path]:
 
 def split_endpoints(*texts: str) -> tuple[str, ...]:
     return tuple(word for text in texts for word in text.replace(",", " ").split())
+
+
+def _advise_without_cluster() -> str:
+    if clusters.started_directories():
+        return ""  # The caller named these ports instead of its cluster's.
+    for directory in clusters.recorded_directories():
+        if os.path.exists(directory):
+            return f"restart the cluster that you stopped with `{clusters.up_command(directory)}`"
+    return "start a cluster with `raftalloc up --detach --register`, or set --endpoint"
 
 
 def _find_by_file(path: str | Path) -> FoundCluster | None:

@@ -124,7 +124,7 @@ class ClusterBackend:
     def __init__(self, cluster: Target) -> None:
         FORK_GUARD.check()
         self.cluster = cluster
-        self._known = clusters.find_known_cluster(cluster.endpoints or ())
+        self._adviser = discovery.outage_adviser(cluster.endpoints or ())
         self.thread = LoopThread()
 
     def create_client(self, timeout: float) -> Client:
@@ -132,8 +132,7 @@ class ClusterBackend:
         client = Client(
             cluster.endpoints or (), tls=cluster.tls, timeout=timeout, token=cluster.token
         )
-        if self._known:
-            explain_outages(client, self._known.outage_remedy)
+        explain_outages(client, self._adviser)
         return client
 
     def close(self) -> None:

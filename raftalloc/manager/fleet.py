@@ -116,6 +116,7 @@ class FleetMixin(ManagerBase):
             The node ID.
 
         Raises:
+            ConfigError: Another of your allocators already offers this machine.
             Rejected: The cluster rejected the registration.
         """
         connection = self._connect()

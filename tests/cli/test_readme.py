@@ -35,11 +35,11 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     up, submit = re.findall(r"^raftalloc [^#\n]+", "".join(code_blocks("sh")), re.MULTILINE)
     (program,) = code_blocks("python")
     try:
-        endpoints = cli(f"{up} --any-ports")["endpoints"]
+        cli(f"{up} --any-ports")
         cli(submit)
-        monkeypatch.setenv("RAFTALLOC_ENDPOINTS", ",".join(endpoints))
         printed = subprocess.check_output([sys.executable, "-c", program], text=True)
         assert printed.startswith("granted on ")
+        assert not Path("raftalloc-data").exists()
 
         # Once this node is lost, the timeout has also passed since the example's last heartbeat.
         cli("raftalloc node register silent cache=1 --heartbeat")

@@ -30,6 +30,14 @@ def test_systemd_accepts_every_setting(program, tmp_path):
     assert "raftalloc" not in analyze(program, "verify", *tmp_path.iterdir())
 
 
+def test_systemd_accepts_the_user_unit(program, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    shipped = ROOT / "deploy/systemd-user/raftalloc.service"
+    unit = tmp_path / shipped.name
+    unit.write_text(shipped.read_text().replace("/opt/raftalloc", sys.prefix))
+    assert "raftalloc" not in analyze(program, "--user", "verify", unit)
+
+
 @pytest.mark.parametrize("unit", [u for u in UNITS if u.suffix == ".service"], ids=lambda u: u.name)
 def test_the_services_are_hardened(program, unit):
     assert read_unit(unit)["User"] == ["raftalloc"]

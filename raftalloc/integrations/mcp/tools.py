@@ -58,6 +58,7 @@ class _Ticket:
     It has several `ids` if it lapsed in the queue and was submitted again.
     """
 
+    manager: ResourceManager
     options: Mapping[str, Any]
     ids: list[int] = field(default_factory=list)
     label: str = field(default_factory=lambda: os.urandom(8).hex())
@@ -90,9 +91,15 @@ class Tools:
     """The requests of one MCP client."""
 
     def __init__(
-        self, manager: ResourceManager, *, agent_id: str = "", agent_type: str = "", lease_s: float
+        self,
+        find_manager: Callable[[], ResourceManager],
+        *,
+        agent_id: str = "",
+        agent_type: str = "",
+        lease_s: float,
     ) -> None:
-        self._manager = manager
+        """Each new request calls `find_manager`, because the user may start or join a cluster later."""
+        self._find_manager = find_manager
         self._agent_id = agent_id or f"{AGENT_TYPE}_{os.getpid()}"
         self._agent_type = agent_type or ("" if agent_id else None)
         self._lease_s = lease_s
@@ -101,13 +108,15 @@ class Tools:
 
     async def acquire(self, options: Mapping[str, Any], seconds: float, report: Report) -> Result:
         """Queue a request and wait for it. A repeat resumes an equal one whose call was cut off."""
+        manager = self._find_manager()
         for ticket in self._tickets.values():
             is_open = ticket.allocation is not None or not ticket.task.done()
-            if is_open and ticket.options == options and not (ticket.has_owner or ticket.callers):
+            is_equal = ticket.options == options and ticket.manager is manager
+            if is_open and is_equal and not (ticket.has_owner or ticket.callers):
                 return await self._attend(ticket, seconds, report)
         if len(self._tickets) >= TICKETS_MAX:
             raise InvalidRequest("resources", f"{TICKETS_MAX} requests are open", "release some")
-        ticket = _Ticket(options)
+        ticket = _Ticket(manager, options)
         ticket.task = asyncio.create_task(self._request(ticket))
         self._tickets[ticket.label] = ticket
         return await self._attend(ticket, seconds, report)
@@ -129,16 +138,21 @@ class Tools:
         """Return why a request waits, or else its state."""
         ticket = self._find(ticket_id)
         pending = None if ticket.task.done() else await self._look_up(ticket)
-        return {"id": ticket.id, **(await self._explain(pending) if pending else _state(ticket))}
+        return {
+            "id": ticket.id,
+            **(await self._explain(ticket, pending) if pending else _state(ticket)),
+        }
 
     async def status(self) -> Result:
         """Return the capacity that this machine's requests can use, and the client's tickets."""
-        for ticket in [each for each in self._tickets.values() if not each.id]:
-            await self._look_up(ticket)
+        manager = self._find_manager()
+        for ticket in list(self._tickets.values()):
+            if ticket.manager is manager and not ticket.id:
+                await self._look_up(ticket)
         hostname = os.uname().nodename
         nodes = [
             node
-            async for node in self._manager.client.fleet.list_all_nodes()
+            async for node in manager.client.fleet.list_all_nodes()
             if node.provider or node.attributes.get(HOSTNAME_KEY) == hostname
         ]
         nodes.sort(key=lambda node: node.provider)
@@ -196,7 +210,7 @@ class Tools:
             if pending is None:  # It is on its way into the queue, or out of it.
                 continue
             if waited >= seconds:
-                reasons = await self._explain(pending)
+                reasons = await self._explain(ticket, pending)
                 advice = "call wait with this id to keep waiting, or release to give up"
                 ticket.has_owner = True
                 return {"id": ticket.id, **reasons, "next": advice}
@@ -205,11 +219,12 @@ class Tools:
         return await self._collect(ticket)
 
     async def _request(self, ticket: _Ticket) -> Allocation:
-        if self._agent_type is None:
-            self._agent_type = await find_own_quota(self._manager.client, AGENT_TYPE)
-        allocation: Allocation = await self._manager.acquire(
+        agent_type = self._agent_type
+        if agent_type is None:
+            agent_type = await find_own_quota(ticket.manager.client, AGENT_TYPE)
+        allocation: Allocation = await ticket.manager.acquire(
             agent_id=self._agent_id,
-            agent_type=self._agent_type,
+            agent_type=agent_type,
             local=True,
             wait=True,
             lease_ttl=self._lease_s,
@@ -239,32 +254,32 @@ class Tools:
         allocation = ticket.task.result()
         result = {"id": ticket.id, **_state(ticket)}
         if not allocation.lost:
-            result["env"] = await self._variables(allocation)
+            result["env"] = await self._variables(ticket, allocation)
         ticket.has_owner = ticket.is_collected = True
         return result
 
-    async def _variables(self, allocation: Allocation) -> dict[str, str]:
-        suppliers = await supplier_variables(self._manager.client, allocation)
+    async def _variables(self, ticket: _Ticket, allocation: Allocation) -> dict[str, str]:
+        suppliers = await supplier_variables(ticket.manager.client, allocation)
         return job_variables(allocation, allocation.cuda_visible_devices, suppliers)
 
     async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
         request = allocator_pb2.ListRequest(
             agent_id=self._agent_id, state=types_pb2.Allocation.STATE_WAITING
         )
-        pending = [each async for each in self._manager.client.allocator.list_all(request)]
+        pending = [each async for each in ticket.manager.client.allocator.list_all(request)]
         for each in pending:
             if each.labels.get(_TICKET_LABEL) == ticket.label:
                 ticket.record_id(each.request_id)
                 return each
         return None
 
-    async def _explain(self, pending: types_pb2.Allocation) -> Result:
+    async def _explain(self, ticket: _Ticket, pending: types_pb2.Allocation) -> Result:
         result: Result = {"state": "waiting", "position": pending.position}
         with suppress(RaftallocError):  # It may have just left the queue.
-            blockers = (await self._manager.explain(pending.request_id)).blockers
+            blockers = (await ticket.manager.explain(pending.request_id)).blockers
             reasons = [each.message for each in blockers[:3]]
             if kind := next((each.kind for each in blockers if each.kind), ""):
-                holders = await find_holders(self._manager.client, kind, agent_id=self._agent_id)
+                holders = await find_holders(ticket.manager.client, kind, agent_id=self._agent_id)
                 reasons.append(describe_holders(holders, kind, own=" of yours"))
             result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
         return result

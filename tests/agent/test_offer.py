@@ -1,0 +1,119 @@
+"""Only one of the user's allocators offers this machine."""
+
+import json
+import re
+import shlex
+import subprocess
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from raftalloc import ConfigError, SyncResourceManager
+from raftalloc.cli.main import app
+from raftalloc.config.clusters import started_directories
+
+UP = "up --detach --replicas 1 --any-ports"
+
+
+def cli(line):
+    return CliRunner().invoke(app, shlex.split(line), catch_exceptions=False)
+
+
+def track(**options):
+    """Run a program that offers this machine, and return whether it was embedded."""
+    with SyncResourceManager(**options) as manager:
+        manager.start_resource_tracking()
+        return manager.client.endpoints == ("in-process",)
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch, _own_config_home):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
+    Path("other").mkdir()
+    yield
+    for directory in started_directories():
+        cli(f"down -d {directory}")
+
+
+def test_embedded_programs_take_turns():
+    with SyncResourceManager() as first, chdir("other"):
+        first.start_resource_tracking()
+        with pytest.raises(ConfigError, match="when that process has ended"):
+            track()
+    with chdir("other"):
+        assert track()
+
+
+def test_private_manager_neither_blocks_nor_is_blocked():
+    with SyncResourceManager(data_dir="first") as private, SyncResourceManager() as manager:
+        private.start_resource_tracking()
+        manager.start_resource_tracking()
+        assert track(data_dir="second")
+
+
+def test_up_creates_no_data_while_a_program_offers_the_machine():
+    with SyncResourceManager() as manager:
+        manager.start_resource_tracking()
+        assert "already offered by the embedded" in cli(f"{UP} --register").output
+    assert not Path("local/data").exists()
+    assert started_directories() == []
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_embedded_data_cannot_grant_the_machine_of_a_cluster():
+    track()
+    cli(f"{UP} --register")
+    with pytest.raises(ConfigError, match="raftalloc down") as raised:
+        SyncResourceManager().acquire(cpu=1, agent_id="a")
+    subprocess.run(shlex.split(re.search("`(mv .*?)`", str(raised.value))[1]), check=True)
+    assert not track()
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_cluster_that_was_down_does_not_return_beside_another_offer():
+    cli(f"{UP} --register")
+    cli("down")
+    with SyncResourceManager() as manager:
+        manager.start_resource_tracking()
+        assert "already offered" in cli(UP).output
+    assert started_directories() == []
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_second_cluster_runs_but_cannot_have_the_machine():
+    cli(f"{UP} --register")
+    assert cli(f"{UP} -d second").exit_code == 0
+    assert "already offered" in cli(f"{UP} -d second --register").output
+    assert "already offered" in cli("agent --config second/group.toml").output
+    with pytest.raises(ConfigError, match="already offered"):
+        track(config_path="second/group.toml")
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_settings_file_cannot_offer_the_machine_of_an_inherited_cluster(tmp_path):
+    (endpoint,) = json.loads(cli(f"{UP} --register -d team --json").stdout)["endpoints"]
+    Path("settings.yaml").write_text("nodes: {box: {cpu: 1}}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", str(tmp_path / "other"))
+        patch.setenv("RAFTALLOC_ENDPOINTS", endpoint)
+        patch.setenv("RAFTALLOC_TLS_DIRECTORY", "team/certs")
+        with pytest.raises(ConfigError, match="the cluster in RAFTALLOC_ENDPOINTS"):
+            track(config_path="settings.yaml")
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_machine_is_offered_after_down_only_once_its_leases_are_lost():
+    cli(f"{UP} --register")
+    with SyncResourceManager(timeout=3) as manager:
+        held = manager.acquire(cpu=1, agent_id="a", lease_ttl=3)
+        cli("down")
+        assert track()
+        assert held.lost
