@@ -105,10 +105,10 @@ class FleetMixin(ManagerBase):
 
         Capacity is discovered automatically, and heartbeats include measured utilization. If
         tracking is already running, the arguments are ignored. A node that already exists keeps the
-        values that an operator or `raftalloc agent` gave it, and a static node stays static.
+        values that an operator, `--register` or `raftalloc agent` gave it, and a static node stays static.
 
         Args:
-            node_id: The ID to register. Defaults to the hostname.
+            node_id: The ID to register, unless the machine already has a node. Defaults to the hostname.
             attributes: Node attributes that extend or override the discovered ones (`hostname`,
                 `os`, `arch` and `kernel`).
 
