@@ -48,7 +48,7 @@ def test_unknown_setting_is_an_error():
         play("# A node.\nat 1 node n1 cpu=1 colour=blue\n----\n")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_digests_do_not_depend_on_the_hash_seed():
     command = [sys.executable, "-m", "tests.scenarios.runner"]
     digests = {

@@ -20,7 +20,7 @@ def code_blocks(language):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     tmp_path, monkeypatch, raftalloc
 ):

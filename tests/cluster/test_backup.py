@@ -55,6 +55,7 @@ async def back_up_under_load(cluster: LocalCluster, file: Path) -> tuple[dict[st
     return report, last.granted.allocations[0].fencing_token
 
 
+@pytest.mark.heavy
 def test_restored_cluster_continues_with_higher_fencing_tokens(tmp_path, run):
     async def scenario() -> None:
         file = tmp_path / "cluster.backup"

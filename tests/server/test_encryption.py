@@ -310,7 +310,7 @@ def test_crash_at_any_step_of_a_rewrite_loses_nothing(plain, tmp_path, run):
     assert step > 25
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_power_cut_at_any_step_of_a_rewrite_loses_nothing(plain, power_disk, run):
     expected, directory = run(stored(plain, NO_ENCRYPTION)), power_disk.mount / "data"
 

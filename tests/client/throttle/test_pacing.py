@@ -9,7 +9,7 @@ OTHER_COUNTS = campaign(short=(1, 16), long=(1, 2, 3, 16))
 pytestmark = [
     pytest.mark.parametrize("tokens", [0, 70]),
     pytest.mark.parametrize(
-        "limiters", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in OTHER_COUNTS)]
+        "limiters", [4, *(pytest.param(count, marks=pytest.mark.heavy) for count in OTHER_COUNTS)]
     ),
 ]
 

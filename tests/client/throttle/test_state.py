@@ -317,7 +317,7 @@ FAULTS = st.tuples(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(max_examples=8)
 @given(st.lists(FAULTS, min_size=2, max_size=5), st.sampled_from([0, 30]))
 def test_network_faults_never_break_the_bound(faults, fallback_percent):

@@ -29,6 +29,7 @@ from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.server.convert import requests, reservations
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 from raftalloc.values import settings
+from tests.marks import heavy_after_first
 from tests.server.setup.support import apply_text, read_through_api
 
 DAY_MS = 86_400_000
@@ -317,7 +318,7 @@ def test_examples_set_every_field():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", heavy_after_first(EXAMPLES))
 def test_export_loads_again_at_each_bound(name, tmp_path):
     example = EXAMPLES[name]
     path = tmp_path / "fleet.yaml"
