@@ -92,7 +92,8 @@ _DEFAULT_REMEDIES: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
     ),
     (
         OutcomeUnknown,
-        "check `raftalloc allocation list` or `raftalloc events tail` before retrying",
+        "once the cluster responds, check `raftalloc allocation list`, `raftalloc reservation list` "
+        "or `raftalloc events tail` before retrying",
     ),
 )
 

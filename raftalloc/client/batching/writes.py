@@ -30,6 +30,7 @@ from raftalloc.client.batching.columns import (
     to_row,
     unpack_rows,
 )
+from raftalloc.client.rpc.receipts import Receipt, Sender
 from raftalloc.client.rpc.retry import check_timeout
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import (
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.client.batching.columns import Operation, Row
-    from raftalloc.client.rpc.receipts import Receipt
     from raftalloc.client.rpc.retry import Caller
     from raftalloc.tracing.spans import Span
 
@@ -192,10 +192,10 @@ class WriteBatcher:
             batch = _Batch(calls, rank, max(call.deadline for call in calls))
             task = asyncio.create_task(self._send_traced(batch), name="batch")
             self._batches[task] = batch
+            sender = Sender(task, len(calls))
             for call in calls:
                 if call.receipt is not None:
-                    call.receipt.sender = task
-                    call.receipt.shares_sender = len(calls) > 1
+                    call.receipt.sender = sender
             task.add_done_callback(self._on_batch_done)
 
     def _on_batch_done(self, task: asyncio.Task[None]) -> None:

@@ -128,7 +128,7 @@ class Acquirer:
         if receipt.sender is None:
             await self._submit(request, receipt)
         else:
-            await asyncio.shield(receipt.sender)
+            await asyncio.shield(receipt.sender.task)
         response = receipt.response
         if response.WhichOneof("outcome") == "rejected":
             refusal = Refusal.of(response.rejected)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +19,14 @@ from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S, build_release_re
 from raftalloc.client.handles.pending import GONE_CODES, live_members, queued_part, withdraw
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.retry import long_poll_backoff
-from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, ReplicaFailed, Unavailable
+from raftalloc.errors import (
+    Forbidden,
+    OutcomeUnknown,
+    RaftallocError,
+    Rejected,
+    ReplicaFailed,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -107,6 +115,7 @@ class Rollbacks:
             return
         try:
             async with self._resends:
+                await self._fence(receipt.request)
                 caller = self._client._caller
                 receipt.response = await caller.write(method, receipt.request, response_type)
         except Rejected as error:
@@ -115,6 +124,21 @@ class Rollbacks:
         receipt.is_unknown = False
         if receipt.unpin is not None:
             receipt.unpin()
+
+    async def _fence(self, write: Any) -> None:
+        """Use up a write's sequence number, so that repeating it can only replay an outcome.
+
+        Otherwise a write that never arrived would run now, and could preempt other work.
+        """
+        idempotency = write.idempotency
+        # Sessions and requests share one series of IDs, so this cancels nothing.
+        no_op = allocator_pb2.CancelRequest(
+            request_id=idempotency.session,
+            agent_id=write.agent_id or write.workflow_id,
+            idempotency=idempotency,
+        )
+        with suppress(Rejected, Forbidden):
+            await self._client.allocator.cancel(no_op)
 
     async def _undo_request(
         self, agent_id: str, receipt: Receipt, sent: concurrent.futures.Future[None]

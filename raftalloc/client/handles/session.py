@@ -19,7 +19,7 @@ from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.monitor import AllocationMonitor
 from raftalloc.client.handles.rollback import Rollbacks, wait_for_rollbacks
 from raftalloc.client.model.results import Refusal
-from raftalloc.client.rpc.receipts import Receipt
+from raftalloc.client.rpc.receipts import Receipt, Sender
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.throttle.registry import LimiterRegistry
 from raftalloc.errors import Rejected
@@ -115,11 +115,11 @@ class Session:
 
         # Sent on first use, when every request is ready to roll itself back if cancelled.
         @cache
-        def start_sender() -> asyncio.Task[None]:
-            sender = asyncio.create_task(send())
+        def start_sender() -> Sender:
+            task = asyncio.create_task(send())
             # Once the callers are cancelled, nothing else retrieves a failure.
-            sender.add_done_callback(lambda _: sender.cancelled() or sender.exception())
-            return sender
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())
+            return Sender(task, len(receipts))
 
         async def allocate(request: allocator_pb2.AllocateRequest, receipt: Receipt) -> Allocation:
             receipt.sender = start_sender()

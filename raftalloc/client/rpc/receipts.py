@@ -15,6 +15,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True, eq=False)
+class Sender:
+    """A task that sends a batch, and the number of its writes that callers still want."""
+
+    task: asyncio.Task[None]
+    wanted: int
+
+
+@dataclass(slots=True, eq=False)
 class Receipt:
     """One write. Once its sender has ended, it has a response, is unknown, or was not applied."""
 
@@ -22,22 +30,22 @@ class Receipt:
     """The request as sent. If the outcome is unknown, any client can send it again to learn that."""
     response: Any = None
     is_unknown: bool = False
-    sender: asyncio.Future[Any] | None = None
-    """The task that sends the write, unless the caller does."""
-    shares_sender: bool = True
+    sender: Sender | None = None
+    """None if the caller sends the write itself."""
     unpin: Callable[[], None] | None = None
     """Lets the cluster drop an outcome that was unknown."""
 
     def stop_sending(self) -> concurrent.futures.Future[None]:
-        """Cancel a sender that has no other write. Return a future for the sender's end."""
+        """Cancel the sender once none of its writes is wanted. Return a future for the sender's end."""
         ended: concurrent.futures.Future[None] = concurrent.futures.Future()
         ended.set_running_or_notify_cancel()
-        if self.sender is None or self.sender.done():
+        if self.sender is None or self.sender.task.done():
             ended.set_result(None)
         else:
-            self.sender.add_done_callback(lambda _: ended.set_result(None))
-            if not self.shares_sender:
-                self.sender.cancel()
+            self.sender.task.add_done_callback(lambda _: ended.set_result(None))
+            self.sender.wanted -= 1
+            if not self.sender.wanted:
+                self.sender.task.cancel()
         return ended
 
 

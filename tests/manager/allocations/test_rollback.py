@@ -93,6 +93,43 @@ def test_failed_call_is_rolled_back(run, replica, call, is_cancelled, caplog):
     assert "could not clean up" not in caplog.text
 
 
+@pytest.mark.parametrize("call", ["acquire", "many", "largest", "reserve"])
+@pytest.mark.parametrize("failure", [Unavailable, OutcomeUnknown])
+def test_cancelled_call_that_never_arrived_is_never_applied(run, replica, call, failure):
+    """Applying it only to undo it could preempt other work."""
+    attempts = []
+
+    def drop_writes(send):
+        async def unary(method, *args, **kwargs):
+            if not method.endswith(("/Allocate", "/AllocateBatch", "/Apply", "/Reserve")):
+                return await send(method, *args, **kwargs)
+            attempts.append(method)
+            raise failure("lost in transit")
+
+        return unary
+
+    async def next_id(manager):
+        async with await manager.allocate_resources(HALF) as granted:
+            return granted.id
+
+    async def scenario():
+        async with connect(replica) as manager:
+            await open_sessions(manager)
+            last_id = await next_id(manager)
+            with pytest.MonkeyPatch.context() as patch:
+                for client in (manager.client, manager._connect().background.client):
+                    transport = client._caller.router.transport(replica.endpoints[0])
+                    patch.setattr(transport, "unary", drop_writes(transport.unary))
+                task = asyncio.ensure_future(CALLS[call](manager))
+                await until(lambda: attempts)
+                task.cancel()
+                await asyncio.wait([task])
+            await assert_nothing_remains(manager)
+            assert await next_id(manager) == last_id + 1
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("key", ["", "task-1"])
 def test_retry_after_an_unknown_outcome_is_granted(run, replica, key):
     request = replace(WHOLE, idempotency_key=key)
