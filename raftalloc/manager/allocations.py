@@ -25,7 +25,7 @@ from raftalloc.manager.acquire_options import (
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.misuse import AsyncOnly
-from raftalloc.manager.self_waits import SelfWaitGuard
+from raftalloc.manager.self_waits import SelfWaitGuard, is_available
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ class AllocationMixin(ManagerBase):
         """
         arguments: dict[str, Any] = {"agent_id": agent_id, **options}
         # This reports a mistake where the function is defined.
-        build_message(resources, arguments)
+        message = build_message(resources, arguments)
         for name in ("idempotency_key", "on_notice"):
             if arguments.get(name):
                 raise InvalidRequest(
@@ -135,6 +135,7 @@ class AllocationMixin(ManagerBase):
             lambda: self._acquire(
                 build_message(resources, arguments), arguments, is_decorated=True
             ),
+            lambda: is_available(self._connect().background, message),
             lambda: self._connect().thread,
         )
 

@@ -39,18 +39,23 @@ class _Source:
     def __init__(
         self,
         acquire: Callable[[], Coroutine[Any, Any, Allocation]],
+        is_available: Callable[[], Coroutine[Any, Any, bool]],
         get_thread: Callable[[], LoopThread],
     ) -> None:
         self._acquire = acquire
+        self._is_available = is_available
         self._get_thread = get_thread
         self._granted: WeakKeyDictionary[Allocation, None] = WeakKeyDictionary()
         self._awaited = 0
 
-    @property
-    def is_in_use(self) -> bool:
-        """Whether an earlier call holds or awaits the resources."""
+    def is_contended(self) -> bool:
+        """Return whether a new call may have to wait for an earlier one."""
+        if self._awaited:
+            return True
         granted = filter(None, (each() for each in self._granted.keyrefs()))
-        return bool(self._awaited) or not all(each._is_released for each in granted)
+        if all(each._is_released for each in granted):
+            return False
+        return not self._get_thread().block_on(self._is_available())
 
     async def acquire(self) -> Allocation:
         self._awaited += 1
@@ -73,9 +78,10 @@ class Requirement:
     def __init__(
         self,
         acquire: Callable[[], Coroutine[Any, Any, Allocation]],
+        is_available: Callable[[], Coroutine[Any, Any, bool]],
         get_thread: Callable[[], LoopThread],
     ) -> None:
-        self._source = _Source(acquire, get_thread)
+        self._source = _Source(acquire, is_available, get_thread)
         self._async_results: dict[object, type | None] = {}
         """By the code of a plain function, the asynchronous protocol of its last result."""
 
@@ -135,7 +141,7 @@ class _Calls:
 
     def call_blocking(self, /, *args: Any, **kwargs: Any) -> Any:
         protocol = self._async_results.get(self._code)
-        if protocol and asyncio._get_running_loop() and self._source.is_in_use:
+        if protocol and asyncio._get_running_loop() and self._source.is_contended():
             # Put the call off until its result is awaited, when a wait does not block the loop.
             if protocol is AsyncIterator:
                 return self._iterate_async(*args, **kwargs)

@@ -106,6 +106,7 @@ class Hold:
         self._source = source
         self._now = _thread_of(allocation).loop.time
         self._is_suspended = False
+        self.has_resumed = False
         self.lock = threading.RLock()
         self.mark(Use.IN_BLOCK)
 
@@ -142,14 +143,12 @@ class Hold:
         """Mark a use, and acquire again if the hold was suspended."""
         self.mark(use)
         if self._is_suspended:
-            self.allocation = self._source.acquire_blocking()
-            self._is_suspended = False
+            self._resume_with(self._source.acquire_blocking())
 
     async def resume(self, use: Use) -> None:
         self.mark(use)
         if self._is_suspended:
-            self.allocation = await self._source.acquire()
-            self._is_suspended = False
+            self._resume_with(await self._source.acquire())
 
     def give_way(self, *, suspend: bool) -> Allocation | None:
         """Give up the allocation, for good or until the next use. The caller must release it."""
@@ -202,6 +201,12 @@ class Hold:
     async def __aexit__(self, kind: Any, error: Any, traceback: Any) -> None:
         if (allocation := self._take()) is not None:
             await allocation.__aexit__(kind, error, traceback)
+
+    def _resume_with(self, allocation: Allocation) -> None:
+        self.allocation = allocation
+        self._is_suspended = False
+        self.has_resumed = True
+        enter_block(allocation._trackers)
 
     def _take(self) -> Allocation | None:
         with self.lock:

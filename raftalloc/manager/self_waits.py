@@ -16,7 +16,7 @@ from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.holders import find_holders
-from raftalloc.client.handles.nesting import name_deadlock
+from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
@@ -105,8 +105,7 @@ class SelfWaitGuard:
         while True:
             await self._suspend_idle(HANDOVER_S)
             with suppress(RaftallocError):  # The next check asks again.
-                waits_for_futures = loop_time() < queued_at + STALL_S
-                if await self._end_own(question, waits_for_futures=waits_for_futures):
+                if await self._end_own(question, is_patient=loop_time() < queued_at + STALL_S):
                     interval = _FIRST_CHECK_S
                 elif await self._blocks_holders(question, Refusal.of(queued.why)):
                     scope.reschedule(0)
@@ -121,7 +120,7 @@ class SelfWaitGuard:
         self._request.wait_ms = 0  # Its wait, if any, is over.
         question = allocator_pb2.ExplainRequest(request=self._request)
         question.request.renews_wait = False
-        return await self._suspend_idle(0) or await self._end_own(question, waits_for_futures=False)
+        return await self._suspend_idle(0) or await self._end_own(question, is_patient=False)
 
     async def _suspend_idle(self, handover_s: float) -> bool:
         """Suspend one hold whose result nobody is reading, as in the list of a `gather`."""
@@ -137,29 +136,46 @@ class SelfWaitGuard:
                 return True
         return False
 
-    async def _end_own(
-        self, question: allocator_pb2.ExplainRequest, *, waits_for_futures: bool
-    ) -> bool:
-        """End the caller's oldest hold of a kind that is short."""
-        own = [
-            hold
-            for hold in self._rival_holds()
-            if self._caller.stalls(hold.owner) and not (waits_for_futures and self._may_end(hold))
-        ]
+    async def _end_own(self, question: allocator_pb2.ExplainRequest, *, is_patient: bool) -> bool:
+        """Release the oldest hold of a kind that is short, among those that wait for the caller."""
+        own = [hold for hold in self._rival_holds() if self._awaits_caller(hold, is_patient)]
         short = await self._short_kinds(question) if own else set()
         for hold in own:
-            # An unused result acquires again at its first use, which a `with` block relies on.
-            if _kinds(hold.allocation) & short and (
-                allocation := hold.give_way(suspend=hold.use is Use.UNUSED)
-            ):
+            with hold.lock:
+                # Another thread may have used the result in the meantime.
+                if not (_kinds(hold.allocation) & short and self._awaits_caller(hold, is_patient)):
+                    continue
+                # An unused result acquires again at its first use, which a `with` block relies on.
+                suspend = hold.use is Use.UNUSED or not self._is_own(hold)
+                allocation = hold.give_way(suspend=suspend)
+            if allocation is not None:
                 await discard(allocation, CLEANUP_TIMEOUT_S)
                 return True
         return False
 
+    def _awaits_caller(self, hold: Hold, is_patient: bool) -> bool:
+        """Return whether a hold is the caller's, or that of an idle loop that started the caller."""
+        if self._is_own(hold):
+            return not (is_patient and self._may_end(hold))
+        allocation = hold.allocation
+        return (
+            allocation is not None
+            and hold.use is Use.BETWEEN_ITEMS
+            and (hold.has_resumed or hold.idle_s >= STALL_S or not self._request.wait_ms)
+            and enclosing_tokens().get(allocation.id) == allocation.fencing_token
+        )
+
+    def _is_own(self, hold: Hold) -> bool:
+        return self._caller.stalls(hold.owner) or self._is_callers_task(hold)
+
+    def _is_callers_task(self, hold: Hold) -> bool:
+        task = self._caller.task
+        return task is not None and hold.future is not None and hold.future is task()
+
     def _may_end(self, hold: Hold) -> bool:
         """Return whether a hold is for a future that can finish while the caller waits."""
         needs_caller = self._caller.is_blocked and isinstance(hold.future, asyncio.Future)
-        return hold.future is not None and not needs_caller
+        return hold.future is not None and not (needs_caller or self._is_callers_task(hold))
 
     async def _blocks_holders(self, question: allocator_pb2.ExplainRequest, why: Refusal) -> bool:
         """Return whether the request needs allocations of the event loop that its caller blocks."""
@@ -193,12 +209,7 @@ class SelfWaitGuard:
 
     async def _short_kinds(self, question: allocator_pb2.ExplainRequest) -> set[str]:
         """Return the kinds that keep the request from starting; all of them if no blocker has one."""
-        question.without_estimate = True
-        try:
-            answer = await self._session.client.allocator.explain(question)
-        except InvalidRequest:  # An older server does not know the field.
-            question.without_estimate = False
-            answer = await self._session.client.allocator.explain(question)
+        answer = await _explain(self._session, question)
         if answer.verdict != answer.VERDICT_MUST_WAIT:
             return set()
         return {each.kind for each in answer.blockers if each.kind} or set(self._request.resources)
@@ -214,6 +225,23 @@ class SelfWaitGuard:
             and set(allocation._client.endpoints) == set(self._session.client.endpoints)
             and not _kinds(allocation).isdisjoint(self._request.resources)
         )
+
+
+async def is_available(session: Session, request: allocator_pb2.AllocateRequest) -> bool:
+    """Return whether a request would be granted at once."""
+    answer = await _explain(session, allocator_pb2.ExplainRequest(request=request))
+    return answer.verdict == answer.VERDICT_FITS_NOW
+
+
+async def _explain(
+    session: Session, question: allocator_pb2.ExplainRequest
+) -> allocator_pb2.ExplainResponse:
+    question.without_estimate = True
+    try:
+        return await session.client.allocator.explain(question)
+    except InvalidRequest:  # An older server does not know the field.
+        question.without_estimate = False
+        return await session.client.allocator.explain(question)
 
 
 def _kinds(allocation: Allocation | None) -> set[str]:

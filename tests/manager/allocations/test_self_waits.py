@@ -62,6 +62,40 @@ class TestProgramsThatHeldOnlyForTheCall:
         assert next(result) == 1
         assert manager.allocate_resources(ResourceRequest(agent_id=AGENT, resources={"browser": 1}))
 
+    def test_returned_task_calls_a_decorated_function(self, run, requires):
+        start = requires(lambda: asyncio.create_task(requires(asyncio.sleep)(0, "ran")))
+
+        async def scenario():
+            return await start()
+
+        assert run(scenario()) == "ran"
+
+    @pytest.mark.usefixtures("short_stalls")
+    def test_loop_hands_each_item_to_a_task_or_thread(self, run, manager, requires):
+        count_holders = requires(lambda: (len(holders(manager)) for _ in range(3)))
+
+        async def scenario():
+            return [
+                await asyncio.gather(requires(asyncio.sleep)(0, each))
+                + [await asyncio.to_thread(requires(str), each)]
+                for each in count_holders()
+            ]
+
+        assert run(scenario()) == [[1, "1"]] * 3
+
+    def test_call_is_not_deferred_while_there_is_capacity(self, run, manager):
+        async def chunks():
+            yield "chunk"
+
+        @manager.requires(cpu=1, agent_id=AGENT, wait=True)
+        def complete(*, stream):
+            return chunks() if stream else "text"
+
+        async def scenario():
+            return [complete(stream=False) async for _ in complete(stream=True)]
+
+        assert run(scenario()) == ["text"]
+
     def test_caller_starts_two_tasks(self, run, requires):
         start = requires(lambda value: asyncio.create_task(asyncio.sleep(0, value)))
 
