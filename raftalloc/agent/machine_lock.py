@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from raftalloc.config.user import host_directory
+from raftalloc.config.user import create_private_directory, host_directory
 
 _FLAGS: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
 _HOLDER_BYTES_MAX: Final = 8192
@@ -23,7 +23,7 @@ class MachineLock:
 
     def __init__(self) -> None:
         try:
-            host_directory().mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_private_directory(host_directory())
             self._descriptor = os.open(host_directory() / "machine.lock", _FLAGS, 0o600)
         except OSError:  # A service account may have no writable home.
             path = Path(tempfile.gettempdir(), f"raftalloc-{os.geteuid()}.lock")

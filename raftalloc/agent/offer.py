@@ -13,7 +13,7 @@ from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.machine import discover
+from raftalloc.agent.machine import Machine, discover
 from raftalloc.agent.machine_lock import MachineLock
 from raftalloc.agent.registration import find_node
 from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
@@ -99,10 +99,11 @@ async def longest_lease_s(client: Client) -> int:
 
 async def _find_node_id(client: Client) -> str:
     """Return the ID of this machine's node, or "" if it has none that is in use or can be granted."""
-    machine = None
+    machine: Machine | None = None
     async with aclosing(_discovered_nodes(client)) as nodes:
         async for node in nodes:
-            machine = machine or await asyncio.to_thread(discover)
+            if machine is None:
+                machine = await asyncio.to_thread(discover)
             is_active = node.state != fleet_pb2.Node.STATE_LOST or any(node.used.values())
             if is_active and is_same_machine(machine.attributes, node.attributes):
                 return node.node_id
@@ -152,7 +153,7 @@ async def _check_cluster(cluster: StartedCluster | SavedConnection, sharing_reme
     if isinstance(cluster, StartedCluster):
         name = f"your cluster in {cluster.directory}"
         removal = f"let its work end and stop it with `{down_command(cluster.directory)}`"
-    elif node_id or cluster.node_id or await asyncio.to_thread(local_ports, cluster.endpoints):
+    elif node_id or cluster.node_id or await _runs_here(cluster):
         name = f"the cluster that you joined at {', '.join(cluster.endpoints)}"
         removal = f"have its operator remove the node {node_id}"
         if node_id is None:
@@ -164,6 +165,10 @@ async def _check_cluster(cluster: StartedCluster | SavedConnection, sharing_reme
         reason = cluster.outage_remedy() or "it did not list its nodes"
         problem = f"this machine may already be offered by {name} ({reason})"
     raise ConfigError(f"{problem}; {sharing_remedy}, or else {removal}")
+
+
+async def _runs_here(cluster: SavedConnection) -> bool:
+    return bool(await asyncio.to_thread(local_ports, cluster.endpoints))
 
 
 async def _check_inherited_cluster(sharing_remedy: str) -> None:

@@ -6,7 +6,7 @@ import re
 import socket
 from typing import TYPE_CHECKING
 
-from raftalloc.cli.local_cluster import is_port_free
+from raftalloc.base.sockets import is_port_free
 from raftalloc.config import Address
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.names import is_dialable, is_ip_address, is_loopback

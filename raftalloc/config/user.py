@@ -171,12 +171,17 @@ def host_directory() -> Path:
     return user_directory() / "hosts" / _digest(machine_id or os.uname().nodename)
 
 
+def create_private_directory(path: Path) -> None:
+    """Create a directory and its missing parents for their owner only."""
+    for directory in (*reversed(path.parents), path):
+        if not directory.exists():
+            directory.mkdir(mode=0o700, exist_ok=True)
+
+
 def _digest(*parts: str) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
 
 
 def _write_private(path: Path, content: bytes) -> None:
-    for directory in reversed(path.parents):
-        if not directory.exists():
-            directory.mkdir(mode=0o700, exist_ok=True)
+    create_private_directory(path.parent)
     replace_file(path, content, mode=0o600)

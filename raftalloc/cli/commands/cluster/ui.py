@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftalloc.base.sockets import is_port_free
 from raftalloc.cli import output
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.listening import load_certificate, naming_port
-from raftalloc.cli.local_cluster import is_port_free
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.web.server import serve_ui

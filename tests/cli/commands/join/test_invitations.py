@@ -46,7 +46,8 @@ def admin(user, local):
 
 
 def saved_files():
-    return {path: path.read_bytes() for path in user_directory().rglob("*") if path.is_file()}
+    files = (path for path in user_directory().rglob("*") if path.is_file())
+    return {path: path.read_bytes() for path in files if path.name != "machine.lock"}
 
 
 def test_invited_user_has_only_the_named_roles_in_commands_and_programs(admin, user):
