@@ -35,17 +35,27 @@ WITHOUT_LOG = {
     # A log reads this rule only while it passes through version 2.
     ("lenient_matching", 3),
     ("lenient_matching", 4),
+    ("lenient_matching", 5),
     # The leader applies this rule to a bill before it writes the log.
     ("costed_calls", 4),
+    ("costed_calls", 5),
     # Only a log that fills the session table shows this rule.
     ("session_eviction", 4),
+    ("session_eviction", 5),
     # No recorded log shows this rule. Directed tests cover it under versions 3 and 4.
     ("searches_first", 4),
+    ("searches_first", 5),
     # Version 3 has logs for these, but none of version 4 depends on them.
     ("short_settle", 4),
     ("booked_agent_limits", 4),
     ("bursts_beside_reservations", 4),
     ("node_id_matching", 4),
+    # An earlier version has logs for these, but none of version 5 depends on them.
+    ("short_settle", 5),
+    ("booked_agent_limits", 5),
+    ("bursts_beside_reservations", 5),
+    ("pending_tenants", 5),
+    ("operator_headroom", 5),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [

@@ -8,9 +8,15 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "5423865", "0.2.0": "3f2352fa", "0.3.0": "7b53df51", "0.4.0": "edde2313"}
+RELEASES = {
+    "0.1.0": "5423865",
+    "0.2.0": "3f2352fa",
+    "0.3.0": "7b53df51",
+    "0.4.0": "edde2313",
+    "0.5.0": "3016cb5d",
+}
 """The commit of each version. Only add to this: every later version must run beside all of them."""
-RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4}
+RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5}
 """The newest rules version of each release."""
 
 
