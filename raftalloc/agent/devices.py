@@ -84,16 +84,30 @@ def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
     return attributes
 
 
-def cuda_visible_devices(cards: Sequence[GpuCard]) -> str:
+def cuda_visible_devices(cards: Sequence[GpuCard], unnamed_count: int = 0) -> str:
     """Return the `CUDA_VISIBLE_DEVICES` value for an allocation's cards on this machine.
 
     CUDA may order GPUs differently, so NVML supplies the UUIDs that the node has not recorded.
+    `unnamed_count` is the node's number of devices if it does not say which cards they are.
     """
     gpus = [] if all(card.uuid for card in cards) else _all_gpus()
     uuids = {gpu.index: gpu.uuid for gpu in gpus}
     if any(":" in index for index in uuids):  # A node registered by hand counts MIG instances.
         uuids |= {str(number): gpu.uuid for number, gpu in enumerate(gpus)}
+    if unnamed_count:
+        uuids |= _replace_hidden_cards([uuids.get(str(each), "") for each in range(unnamed_count)])
     return ",".join(card.uuid or uuids.get(card.index, card.index) for card in cards)
+
+
+def _replace_hidden_cards(uuids: Sequence[str]) -> dict[str, str]:
+    """Map the devices that this process may not use to its other cards, if it has enough of them.
+
+    No device takes another's card, because a caller who sees every card may hold that one.
+    """
+    visible = [gpu.uuid for gpu in usable_gpus()]
+    hidden = [str(number) for number, uuid in enumerate(uuids) if uuid not in visible]
+    spare = [gpu.uuid for gpu in _all_gpus() if gpu.uuid in visible and gpu.uuid not in uuids]
+    return dict(zip(hidden, spare, strict=False)) if len(spare) >= len(hidden) else {}
 
 
 def devices_in_use(cards: Iterable[GpuCard]) -> list[int]:

@@ -249,9 +249,8 @@ class NodeAgent:
             try:
                 await self.register()
             except Rejected as error:
-                if (
-                    error.field != "devices"
-                ):  # Otherwise a grant came first, and the next round retries.
+                # If a grant took a card first, the next round retries.
+                if error.field != "devices":
                     raise
 
 

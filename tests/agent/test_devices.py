@@ -63,3 +63,19 @@ def test_gpu_use_is_a_smoothed_mean(cards):
     assert meter.sample({}, 0) == {"gpu": 300}
     cards[0].busy = 0
     assert meter.sample({}, SMOOTHING_S / 2) == {"gpu": 150}
+
+
+@pytest.mark.parametrize(
+    ("visible", "expected"),
+    [
+        ("2,3", "GPU-c,GPU-d"),
+        ("3,2", "GPU-c,GPU-d"),
+        ("1,2", "GPU-c,GPU-ab"),
+        ("1,0", "GPU-aa,GPU-ab"),
+        ("1", "GPU-aa,GPU-ab"),
+    ],
+)
+def test_view_chooses_unnamed_cards_without_swapping_any(cards, monkeypatch, visible, expected):
+    cards.append(Card("GPU-d"))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert cuda_visible_devices(declared("0", "1"), unnamed_count=2) == expected

@@ -6,6 +6,7 @@ import random  # noqa: TID251 - seeded
 
 import pytest
 
+from raftalloc import SyncResourceManager
 from raftalloc.agent import host
 from raftalloc.agent.node import NodeAgent
 from raftalloc.agent.registration import merge_node, register_this_machine
@@ -13,6 +14,7 @@ from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.fleet_pb2 import NodeMerge, RegisterNodeRequest
 from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.core.state.fleet.inventory import Fleet
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.server.machines.reports import fit_report
@@ -213,5 +215,55 @@ def test_no_sequence_of_reports_grants_a_card_twice(any_rules, view, cards, offe
                 await client.allocator.release(
                     build_release_request(held.pop(rng.choice(list(held))))
                 )
+
+    run(scenario)
+
+
+def test_each_embedded_run_gets_its_node_id_and_the_cards(tmp_path):
+    for node_id in ("worker-7d9f", "worker-x2k4"):
+        with SyncResourceManager(data_dir=tmp_path) as manager:
+            assert manager.start_resource_tracking(node_id=node_id) == node_id
+            assert manager.run(offered_by(manager)) == {node_id: ALL}
+
+
+async def offered_by(manager):
+    return await offered(manager.client)
+
+
+@pytest.mark.parametrize("offer", [agent, program])
+def test_new_node_id_replaces_a_lost_node(monkeypatch, offer):
+    async def scenario(harness):
+        client = await harness.as_principal("box", "node")
+        await offer(client)
+        monkeypatch.setattr(Fleet, "is_lost", lambda *_: True)
+        await offer(client, node_id="new")
+        assert await offered(harness.admin) == {"new": ALL}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("obstacle", ["work", "settings", "owner"])
+def test_lost_node_that_someone_needs_is_not_replaced(monkeypatch, obstacle):
+    async def scenario(harness):
+        client = harness.admin
+        await agent(client)
+        if obstacle == "work":
+            await take_gpu(client)
+        elif obstacle == "settings":
+            await declare(client, "box", attributes={"rack": "1"})
+        else:
+            client = await harness.as_principal("other", "node")
+        monkeypatch.setattr(Fleet, "is_lost", lambda *_: True)
+        with pytest.raises(InvalidRequest, match="--node-id box"):
+            await agent(client, node_id="new")
+
+    run(scenario)
+
+
+def test_programs_on_clones_without_gpus_keep_their_node_ids(view):
+    async def scenario(harness):
+        for node_id in ("first", "second"):
+            view("", boot=node_id)
+            assert await program(harness.admin, node_id=node_id) == node_id
 
     run(scenario)

@@ -70,13 +70,20 @@ def choose_node_id(fleet: Fleet, command: MergeNode) -> str:
         return command.node_id
     for node in other_nodes(fleet, command.node_id, machine):
         other = dict(node.attributes)
-        if is_from_program(command):
-            return node.node_id
         if command.node_id != machine.get(HOSTNAME):
-            _check_split(command, machine, node)
+            if not would_repeat(fleet, command, node):
+                continue
+            if is_from_program(command):
+                return node.node_id
+            raise InvalidRequest(
+                "node_id",
+                f"node {node.node_id} already offers this machine",
+                f"pass --node-id {node.node_id}, or first run `raftalloc node remove {node.node_id}`",
+            )
         # One card in common is not enough: it may have been moved to another machine.
-        elif (
-            has_same(BOOT_ID, machine, other)
+        if (
+            is_from_program(command)
+            or has_same(BOOT_ID, machine, other)
             or has_same(HOSTNAME, machine, other)
             or card_uuids(other) <= card_uuids(machine)
         ):
@@ -84,18 +91,18 @@ def choose_node_id(fleet: Fleet, command: MergeNode) -> str:
     return command.node_id
 
 
-def _check_split(command: MergeNode, machine: Mapping[str, str], node: NodeRegistered) -> None:
-    """Let agents with their own node IDs divide a machine, but not repeat it."""
-    if any(key.startswith("capacity.") for key, _ in command.values):
-        return
+def would_repeat(fleet: Fleet, command: MergeNode, node: NodeRegistered) -> bool:
+    """Return whether a report with its own node ID offers the same resources as one of `other_nodes`."""
+    machine = dict(reported_node(command).attributes)
     other = dict(node.attributes)
+    if is_from_program(command):
+        # Heartbeats from another boot come from a clone, which shares only the host name.
+        is_running = not (node.static or fleet.is_lost(fleet.row(node.node_id)))
+        return shares_hardware(machine, other) or not (is_running and BOOT_ID in other)
+    if any(key.startswith("capacity.") for key, _ in command.values):
+        return False  # Agents may divide a machine.
     is_whole_machine = has_same(BOOT_ID, machine, other) and node.node_id == other.get(HOSTNAME)
-    if is_whole_machine or card_uuids(machine) & card_uuids(other):
-        raise InvalidRequest(
-            "node_id",
-            f"node {node.node_id} already offers this machine",
-            f"pass --node-id {node.node_id}, or first run `raftalloc node remove {node.node_id}`",
-        )
+    return is_whole_machine or bool(card_uuids(machine) & card_uuids(other))
 
 
 def check_cards_offered_once(fleet: Fleet, node: NodeRegistered) -> None:

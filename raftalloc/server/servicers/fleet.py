@@ -44,6 +44,7 @@ from raftalloc.server.convert import (
     throttle_requests,
 )
 from raftalloc.server.machines import duplicates
+from raftalloc.server.machines.abandoned import find_abandoned
 from raftalloc.server.machines.reports import fit_report
 from raftalloc.server.status import rejection_to_error
 
@@ -85,6 +86,7 @@ class FleetServicer:
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
         self._api_rate_limit = api_rate_limit
         self._machine_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._tracked: set[str] | None = set() if writer.is_embedded else None
         writer.add_handlers(self, "Fleet")
 
     async def RegisterNode(
@@ -108,8 +110,9 @@ class FleetServicer:
     ) -> fleet_pb2.RegisterNodeResponse:
         """Apply a report to the node that offers its machine."""
         await self._writer.catch_up()
+        call.authority.check(self._engine.state, command)
+        await self._remove_abandoned(command, call)
         state = self._engine.state
-        call.authority.check(state, command)
         if command.node_id not in state.pools.managed:
             command = replace(command, node_id=duplicates.choose_node_id(state.fleet, command))
         try:
@@ -126,7 +129,20 @@ class FleetServicer:
         command, notes = fit_report(state.fleet, command, embedded=self._writer.is_embedded)
         response = await self._register(command, request, call)
         response.notes.extend(notes)
+        if self._tracked is not None:
+            self._tracked.add(command.node_id)
         return response
+
+    async def _remove_abandoned(self, command: commands.MergeNode, call: Call) -> None:
+        """Remove the nodes that a report replaces, if the caller may report them."""
+        origin = commands.Origin(call.principal)
+        for node_id in find_abandoned(self._engine.state, command, self._tracked):
+            state = self._engine.state
+            with suppress(Forbidden):
+                call.authority.check_target(state, node_target(state, node_id))
+                check_registration(state, call.authority, replace(command, node_id=node_id))
+                removal = commands.CommandEnvelope(commands.RemoveNode(node_id), origin)
+                await self._writer.submit([removal], replace(call, authority=UNRESTRICTED))
 
     async def _register(
         self,

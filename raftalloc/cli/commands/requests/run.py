@@ -17,8 +17,9 @@ import typer
 
 from raftalloc.agent.devices import cuda_visible_devices
 from raftalloc.agent.machine import discover
+from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
 from raftalloc.api.machine_identity import shares_hardware
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, send_as_caller
@@ -286,7 +287,9 @@ class _Runner:
         if allocation.node_id:
             if allocation.node_id not in nodes:  # It was registered during the wait.
                 raise unknown_host(self._hostname)
-            devices = cuda_visible_devices(allocation.gpus)
+            node = nodes[allocation.node_id]
+            unnamed_count = 0 if INDICES_ATTRIBUTE in node.attributes else len(node.devices)
+            devices = cuda_visible_devices(allocation.gpus, unnamed_count)
         return allocation, devices, await supplier_variables(session.client, allocation)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:
@@ -305,10 +308,10 @@ class _Runner:
 
 async def _pin_to_host(
     client: Client, request: allocator_pb2.AllocateRequest, hostname: str
-) -> set[str]:
-    """Constrain the request to this machine, and return the IDs of its nodes."""
+) -> dict[str, fleet_pb2.Node]:
+    """Constrain the request to this machine, and return its nodes by ID."""
     if not await uses_node(client, request):
-        return set()
+        return {}
     nodes = {
         node.node_id: node async for node in client.fleet.list_all_nodes() if not node.provider
     }
@@ -319,9 +322,9 @@ async def _pin_to_host(
         name: node for name, node in nodes.items() if node.attributes.get(HOSTNAME_KEY) == hostname
     }:
         pin(request, HOSTNAME_KEY, hostname)
-        return set(local)
+        return local
     if list(nodes) == [hostname]:  # Constraints match only attributes, but a sole node needs none.
-        return {hostname}
+        return nodes
     raise unknown_host(hostname)
 
 
