@@ -1,8 +1,9 @@
-"""Give each principal its own default agent, so that people who share a quota take turns."""
+"""Give each invited principal its own default agent, so that people who share a quota take turns."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from copy import copy
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.v1 import access_pb2
@@ -10,11 +11,12 @@ from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.errors import Forbidden, ReplicaFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+    from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ListRequest
     from raftalloc.api.v1.quotas_pb2 import DelegateBudgetRequest
     from raftalloc.api.v1.reservations_pb2 import ReserveRequest
+    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.cli.connection import Connection
     from raftalloc.client.client import Client
 
@@ -35,6 +37,26 @@ def resolve_agent(connection: Connection, agent: str) -> str:
     if agent != DEFAULT_AGENT or not connection.has_credentials():
         return agent
     return connection.call(_find_own_agent)
+
+
+async def list_selected(
+    connection: Connection, client: Client, query: ListRequest
+) -> AsyncIterator[Allocation]:
+    """List allocations by ID. The default agent includes the caller's work from clients before 0.6.0."""
+    agent = query.agent_id
+    if agent == DEFAULT_AGENT and connection.has_credentials():
+        agent = await _find_own_agent(client)
+    if agent == query.agent_id:
+        async for each in client.allocator.list_all(query):
+            yield each
+        return
+    own_query = copy(query)
+    own_query.agent_id = agent
+    found = [each async for each in client.allocator.list_all(own_query)]
+    earlier = client.allocator.list_all(query)
+    found += [each async for each in earlier if default_agent_of(each.principal) == agent]
+    for each in sorted(found, key=lambda each: each.id):
+        yield each
 
 
 async def use_own_agent(connection: Connection, client: Client, *requests: AgentRequest) -> None:
@@ -77,5 +99,8 @@ async def send_as_caller(
 async def _find_own_agent(client: Client) -> str:
     # No role, or a release without roles. The request reports it.
     with suppress(Forbidden, ReplicaFailed):
-        return default_agent_of((await client.access.who_am_i()).principal)
+        identity = await client.access.who_am_i()
+        # An invitation binds a role. The configuration's principals are the owner's own.
+        if any(grant.source == "binding" for grant in identity.grants):
+            return default_agent_of(identity.principal)
     return DEFAULT_AGENT

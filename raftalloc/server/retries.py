@@ -10,6 +10,7 @@ A first attempt that timed out may still be in flight, so the leader waits for s
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,10 +24,17 @@ from raftalloc.api.v1 import allocator_pb2, throttle_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.decide.idempotency import lookup_outcome
-from raftalloc.core.model.commands import CommandEnvelope, OpenSession
+from raftalloc.core.model.commands import (
+    Allocate,
+    CommandEnvelope,
+    DelegateBudget,
+    OpenSession,
+    Reserve,
+)
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import AcquirePermit, DrawRate
+from raftalloc.core.state.quotas.tenancy import widest
 from raftalloc.core.throttle import token_requests
 from raftalloc.core.throttle.callers import provider_name
 from raftalloc.errors import RaftallocError, Unavailable
@@ -143,6 +151,21 @@ def find_stored_outcome(state: State, envelope: CommandEnvelope, now_ms: int) ->
             return Outcome(REJECTED, rejection=stop.value, index=state.index)
         return Outcome(DONE, index=state.index) if stop.value.rejection is None else None
     return None
+
+
+def restore_default_quota(
+    state: State, envelope: CommandEnvelope, within: Sequence[str]
+) -> CommandEnvelope:
+    """Repeat a first attempt that was charged to its tenant, before a quota matched its agent ID."""
+    command = envelope.command
+    if not (within and isinstance(command, (Allocate, Reserve, DelegateBudget))):
+        return envelope
+    tenant = widest(state, within, command.agent_type)
+    if tenant in ("", command.agent_type) or not command.agent_id.startswith(command.agent_type):
+        return envelope
+    first = replace(envelope, command=replace(command, agent_type=tenant))
+    outcome = lookup_outcome(state, first)
+    return first if outcome is not None and outcome.replayed else envelope
 
 
 def _can_be_retry(rpc: Rpc) -> bool:

@@ -33,7 +33,7 @@ from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.registered_kinds import check_kinds
-from raftalloc.server.retries import find_stored_outcome
+from raftalloc.server.retries import find_stored_outcome, restore_default_quota
 from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
 from raftalloc.server.status import INDEX, RULES, rejection_to_error
 from raftalloc.service.fsm.engine import affected_ids_by_outcome
@@ -168,6 +168,11 @@ class Writer:
         # and diverts a batch that needs more; see `CommandList`.
         if not isinstance(envelopes, CommandColumns):
             state = self._engine.state
+            if (within := call.scope.confined_to) and any(each.origin.key for each in envelopes):
+                envelopes = [
+                    restore_default_quota(state, each, within)
+                    for each in work.counted(envelopes, 20)
+                ]
             for each in envelopes:
                 self.check(call, each.command)
             if state.rules_version < RULES_VERSION:
@@ -192,6 +197,8 @@ class Writer:
 
     def commit(self, envelope: CommandEnvelope, call: Call) -> Steps[ProposalResult]:
         """Submit one command from the intake loop, and return its outcome. Raises Forbidden."""
+        if envelope.origin.key:
+            envelope = restore_default_quota(self._engine.state, envelope, call.scope.confined_to)
         self.check(call, envelope.command)
         envelopes: Sequence[CommandEnvelope] = (envelope,)
         current = self._engine.state.rules_version

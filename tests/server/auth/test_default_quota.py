@@ -21,7 +21,7 @@ def test_allocation_goes_to_a_matching_quota_of_the_tenant_or_else_its_root():
         await harness.bind("risk", "agent", quota="etl")
         assert await charged(risk) == "risk"
         assert await charged(risk, "etl_1") == "etl"
-        assert await charged(trading, "etl_1") == "trading"
+        assert await charged(trading, "etl-7d9f8") == "trading"
         batch = await trading.allocator.allocate_many([request("", agent_id=POD)] * 3)
         assert {each.granted.allocations[0].agent_type for each in batch} == {"trading"}
 
@@ -33,6 +33,8 @@ def test_named_or_ambiguous_quota_is_not_replaced():
         risk, _ = await two_tenants(harness)
         with pytest.raises(Forbidden):
             await charged(risk, agent_type="trading")
+        with pytest.raises(Forbidden):
+            await charged(risk, "trading_1")
         await harness.bind("risk", "agent", quota="trading")
         with pytest.raises(Forbidden):
             await charged(risk)
@@ -60,5 +62,29 @@ def test_other_calls_use_the_same_quota():
             agent_id=POD, amounts_unit_s={"cpu": 1000}, token="t" * 32, ttl_ms=60_000
         )
         assert (await risk.quotas.delegate_budget(delegation)).delegation_id
+
+    run(scenario)
+
+
+def test_keyed_retry_survives_a_new_quota_that_matches_its_agent():
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        keyed = request("", agent_id=POD, idempotency={"key": "nightly"})
+        first = await risk.allocator.allocate(keyed)
+        booking = reservations_pb2.ReserveRequest(
+            agent_id=POD,
+            workflow_id="w",
+            resources={"cpu": 1000},
+            duration_ms=60_000,
+            earliest=True,
+        )
+        booking.idempotency.key = "booking"
+        booked = await risk.reservations.reserve(booking)
+        await harness.add_quota("trainer", "risk")
+        retry = await risk.allocator.allocate(keyed)
+        assert retry.granted.allocations[0].id == first.granted.allocations[0].id
+        assert (await risk.reservations.reserve(booking)).reservation.id == booked.reservation.id
+        keyed.resources["cpu"] = 2000
+        assert (await risk.allocator.allocate(keyed)).rejected.code == "KEY_REUSED"
 
     run(scenario)

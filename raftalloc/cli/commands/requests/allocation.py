@@ -13,7 +13,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.cards import CardNames, read_card_names
 from raftalloc.cli.commands.requests.tables import allocation_table, print_allocation
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, resolve_agent
+from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, list_selected
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
@@ -136,7 +136,7 @@ def release(
         )
     query = allocator_pb2.ListRequest(
         request_id=request_id,
-        agent_id=resolve_agent(connection, agent),
+        agent_id=agent,
         workflow_id=workflow,
         state=types_pb2.Allocation.STATE_LIVE,
     )
@@ -144,7 +144,7 @@ def release(
         lambda client: (
             _releases_by_id(client, unique_ids, agent, token)
             if unique_ids
-            else _releases_by_filter(client, query)
+            else _releases_by_filter(connection, client, query)
         )
     )
     if not yes and len(requests) > CONFIRM_THRESHOLD:
@@ -192,10 +192,10 @@ async def _releases_by_id(
 
 
 async def _releases_by_filter(
-    client: Client, query: allocator_pb2.ListRequest
+    connection: Connection, client: Client, query: allocator_pb2.ListRequest
 ) -> list[allocator_pb2.ReleaseRequest]:
     """Build a release request for every matching allocation."""
-    return [build_release_request(each) async for each in client.allocator.list_all(query)]
+    return [build_release_request(each) async for each in list_selected(connection, client, query)]
 
 
 async def _release_in_batches(
@@ -278,12 +278,11 @@ def list_allocations(
 
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
-    request.agent_id = resolve_agent(connection, request.agent_id)
     cards: CardNames = {}
 
     async def call(client: Client) -> allocator_pb2.ListResponse:
         response = allocator_pb2.ListResponse()
-        async for allocation in client.allocator.list_all(request):
+        async for allocation in list_selected(connection, client, request):
             if limit and len(response.allocations) == limit:
                 response.next_page_after = response.allocations[-1].id
                 break

@@ -17,6 +17,7 @@ from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import name_holders
+from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -73,6 +74,11 @@ def submit(
         result = await send_as_caller(
             connection, client, request, lambda: client.allocator.allocate(request)
         )
+        if result.rejected.code == "KEY_REUSED" and request.agent_id != options.agent:
+            # A client before 0.6.0 may have made the first attempt, as the shared default agent.
+            request.agent_id = options.agent
+            request.agent_type = options.agent_type or await find_own_quota(client, options.agent)
+            result = await client.allocator.allocate(request)
         if result.rejected.code == "NO_CAPACITY":
             from raftalloc.client.model.results import Refusal
 
