@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import runpy
 import signal
 import socket
 import subprocess
@@ -107,6 +108,21 @@ def test_disconnects_release_everything_under_uvicorn(cluster, manager, run):
             until_entries(manager, "web", 0)
     history = manager.get_allocation_history(agent_id="web")
     assert {each.end_reason for each in history} == {"RELEASED"}
+
+
+def test_celery_task_releases_its_grant_and_reports_a_rejection(
+    project, cluster, manager, monkeypatch
+):
+    monkeypatch.chdir(project)
+    monkeypatch.setenv("RAFTALLOC_ENDPOINTS", cluster.endpoints[0])
+    monkeypatch.setenv("CELERY_BROKER_URL", "memory://")
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "cache+memory://")
+    tasks = runpy.run_path("tasks.py")
+    with tasks["manager"], tasks["app"]:
+        assert tasks["analyze"](CORES, 1) == "here"
+        until_entries(manager, "worker", 0)
+        with pytest.raises(Rejected, match="999 cores requested"):
+            tasks["analyze"](999, 1)
 
 
 @pytest.mark.heavy

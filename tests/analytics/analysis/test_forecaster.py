@@ -26,7 +26,7 @@ def generate(shape, seed=1):
     return SHAPES[shape](np.array([rng.gauss() for _ in HOURS]))
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 def test_forecast_beats_the_naive_one_with_about_80_percent_coverage():
     results = {
         (shape, seed): Forecaster(generate(shape, seed)).backtest()

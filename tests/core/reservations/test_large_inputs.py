@@ -65,7 +65,7 @@ def counted_work(scenario, size):
     return BUDGET - runner.budget
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [

@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from raftalloc.cli.registry import load_all
 from raftalloc.config import load_config
+from scripts.reference.pages import walk_commands
 from tests.deploy.shipped_files import RULES
 from tests.integrations.kubernetes.chart import CHART, helm_template, render
 from tests.integrations.kubernetes.site import admin_environment, cli
@@ -274,3 +276,19 @@ def test_controller_gets_its_role_although_a_reservation_awaits_its_nodes(tmp_pa
         assert "kubernetes-controller" in run("raftalloc", "export", "config").stdout
         cli(system, "node register box cpu=8")
         assert "reservations.audit/nightly" in run(*job["command"]).stdout
+
+
+def test_the_cli_accepts_the_arguments_of_the_containers():
+    commands, parsed = dict(walk_commands(load_all())), set()
+    for spec in pod_specs(render(values=EVERYTHING)):
+        container = spec["containers"][0]
+        program, name, *arguments = container["command"] + container.get("args", [])
+        if program == "raftalloc":
+            command = commands[name]
+            while arguments[0] in getattr(command, "commands", ()):
+                command = command.commands[arguments.pop(0)]
+            # The values are not converted, because they name files in the pod.
+            _, unused, _ = command.make_parser(command.context_class(command)).parse_args(arguments)
+            assert unused == []
+            parsed.add(name)
+    assert parsed == {"certs", "kubernetes", "proxy", "ui"}

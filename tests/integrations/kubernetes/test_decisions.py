@@ -15,6 +15,8 @@ from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.admission import project_resource_quota
 from raftalloc.integrations.kubernetes.model.jobs import project_job
 from raftalloc.integrations.kubernetes.model.nodes import project_node
+from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
+from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
 from raftalloc.integrations.kubernetes.scheduling import discovery, groups
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.workloads import sampling
@@ -302,3 +304,29 @@ def test_own_cordon_stays_during_a_maintenance_window(controller, monkeypatch, i
         naming.CORDON_ATTRIBUTE in merge.call_args.args[1].merge.discovered.attributes
     ) == is_open
     assert nodes.queue.add_after.called == is_open
+
+
+def test_survivor_waits_for_a_replacement_throughout_the_back_off(controller):
+    rule = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
+    job = controller.add_job(parallelism=2, completions=2, podFailurePolicy={"rules": [rule]})
+    controller.add_pod("survivor", job, *controller.grant(job, 1))
+    controller.serve(job)
+    controller.serve(job, after=groups.BACK_OFF_MAX_SECONDS)
+    assert "Requeued" not in controller.events
+    controller.serve(job, after=BIND_SECONDS)
+    assert "Requeued" in controller.events
+
+
+def test_pods_are_pinned_to_the_granted_node_until_rules_3(controller):
+    view, job = controller.view, controller.add_job()
+    pod = controller.add_pod("gated", job)
+    view.pins_pods = True
+    view.client.admin.status.return_value = SimpleNamespace(rules_version=2)
+    controller.run(view.check_rules())
+    affinity = controller.run(AffinityBuilder(view).build(pod, *controller.grant(job, 1), ()))
+    only_node = {"key": "metadata.name", "operator": "In", "values": ["node"]}
+    assert affinity[REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [only_node]}]}
+
+    view.client.admin.status.return_value = SimpleNamespace(rules_version=3)
+    controller.run(view.check_rules())
+    assert not view.pins_pods

@@ -55,7 +55,6 @@ def use_release(version, monkeypatch):
     monkeypatch.chdir(released)
 
 
-@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("version", [each for each in upgrade_sources() if each >= "0.3.0"])
 def test_jobs_of_the_released_controller_finish_under_the_new_one(

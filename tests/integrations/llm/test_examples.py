@@ -68,7 +68,6 @@ def tenant(tmp_path_factory):
         asyncio.run(cluster.stop())
 
 
-@pytest.mark.heavy
 @pytest.mark.cluster
 @pytest.mark.parametrize(
     ("framework", "calls"), [("langgraph", 4), ("pydantic_ai", 4), ("openai_agents", 2)]

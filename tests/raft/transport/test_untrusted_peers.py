@@ -98,6 +98,7 @@ INVALID_PEERS = [
     ("b", hello(), "other_name"),
     ("c", hello(cluster_id="others"), "other_cluster"),
     ("c", hello(to="b"), "other_name"),
+    ("c", hello(term=10**9), "other_restore"),
     ("c", hello(version=99, oldest=98), "other_version"),
     ("c", hello(version="1"), "bad_field"),
     ("c", HUGE_LENGTHS, "too_large"),

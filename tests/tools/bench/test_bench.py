@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftalloc.cli.output import Exit
+from tests.marks import heavy_after_first
 from tools.bench import __main__ as main
 from tools.bench.figures import Figures, quantiles_ms
 from tools.bench.profiling import machine
@@ -52,9 +53,10 @@ def test_raft_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
     assert list((tmp_path / "local").iterdir()) == [], "data is removed"
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["queue", "preemption", "quota", "scale", "telemetry", "fleet", "wire"]
+    "name",
+    heavy_after_first(["quota", "queue", "preemption", "scale", "telemetry", "fleet", "wire"]),
 )
 def test_benchmark_reports_positive_figures(name, run_bench):
     figures = run_bench(name)[name]

@@ -226,7 +226,7 @@ def test_signal_stops_the_replicas_of_foreground_up(tmp_path, number):
     assert not is_running(pid)
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 def test_interrupted_demo_stops_its_replicas_and_deletes_its_data(tmp_path):
     words = ["demo", "--nodes", "50", "--agents", "5"]
     with subprocess.Popen(

@@ -118,10 +118,10 @@ def check_against_brute_force(seed, replicas=None):
     raise AssertionError(f"{seed}: {large} x {len(ids)}, {harness.state.queue.settings}")
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
-    [range(40), pytest.param(range(40, campaign(short=80, long=300)), marks=pytest.mark.heavy)],
+    [range(20), pytest.param(range(20, campaign(short=80, long=300)), marks=pytest.mark.heavy)],
 )
 def test_overdue_requests_start_once_the_current_holders_have_ended(seeds):
     waited = sum(
