@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
-from contextlib import aclosing, asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.machine import Machine, discover
+from raftalloc.agent.machine import discover
 from raftalloc.agent.machine_lock import MachineLock
 from raftalloc.agent.registration import find_node
 from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
@@ -28,12 +29,13 @@ from raftalloc.errors import ConfigError, Forbidden, RaftallocError
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+    from collections.abc import AsyncIterator, Collection, Sequence
 
     from raftalloc.config.user import SavedConnection
     from raftalloc.security.files import TlsFiles
 
-LEASE_WAIT_S_MAX: Final = 60
+WAIT_S_MAX: Final = 60
+_ENDLESS_MS: Final = 1 << 50
 _POLL_S: Final = 0.05
 
 _log = logging.getLogger(__name__)
@@ -42,11 +44,16 @@ _log = logging.getLogger(__name__)
 @asynccontextmanager
 async def offering(client: Client, ignored: Collection[str] = ()) -> AsyncIterator[None]:
     """Guard a block that registers this machine with a cluster. See `claim_machine`."""
-    if await is_offered_by(client):
+    with ExitStack() as stack:
+        # Listing the fleet is costly, so it is left until there is a conflict.
+        if not await is_offered_by(client, only_named=True):
+            try:
+                lock = await claim_machine([*client.endpoints, *ignored])
+                stack.callback(lock.close)
+            except ConfigError:
+                if not await is_offered_by(client):
+                    raise
         yield
-    else:
-        with closing(await claim_machine([*client.endpoints, *ignored])):
-            yield
 
 
 async def check_existing_offer(client: Client, ignored: Collection[str] = ()) -> None:
@@ -72,51 +79,61 @@ async def claim_machine(
             await _check_cluster(cluster, sharing_remedy)
         if not ignored:  # The caller is an embedded replica.
             await _check_inherited_cluster(sharing_remedy)
-        await _wait_for_leases()
+        await _wait_for_earlier_work()
     except BaseException:
         lock.close()
         raise
     return lock
 
 
-async def is_offered_by(client: Client) -> bool:
-    """Return whether an allocator is known to have this machine."""
+async def is_offered_by(client: Client, *, only_named: bool = False) -> bool:
+    """Return whether an allocator is known to have this machine, optionally only under its host name."""
     try:
-        return bool(await _find_node_id(client))
+        return bool(await _find_node_id(client, only_named=only_named))
     except Forbidden:  # A node's own role may not read.
         return False
 
 
-async def longest_lease_s(client: Client) -> int:
+async def remaining_work_s(client: Client) -> int:
     """Return how long work on this machine can go on if its cluster stops now."""
     node_id = await _find_node_id(client)
     if not node_id:
         return 0
     request = allocator_pb2.ListRequest(node_id=node_id, state=types_pb2.Allocation.STATE_LIVE)
-    ttls_ms = [each.lease_ttl_ms async for each in client.allocator.list_all(request)]
-    return -(-max(ttls_ms, default=0) // 1000)
+    remaining_ms = [_remaining_ms(each) async for each in client.allocator.list_all(request)]
+    return math.ceil(max([0, *remaining_ms]) / 1000)
 
 
-async def _find_node_id(client: Client) -> str:
+def _remaining_ms(allocation: types_pb2.Allocation) -> float:
+    """Work without a lease counts only on a GPU, the one unit that a second grant would also name."""
+    if allocation.lease_ttl_ms or not allocation.devices:
+        return allocation.lease_ttl_ms
+    return allocation.ends_ms - 1000 * system_time_s() if allocation.ends_ms else _ENDLESS_MS
+
+
+async def _find_node_id(client: Client, *, only_named: bool = False) -> str:
     """Return the ID of this machine's node, or "" if it has none that is in use or can be granted."""
-    machine: Machine | None = None
-    async with aclosing(_discovered_nodes(client)) as nodes:
-        async for node in nodes:
-            if machine is None:
-                machine = await asyncio.to_thread(discover)
-            is_active = node.state != fleet_pb2.Node.STATE_LOST or any(node.used.values())
-            if is_active and is_same_machine(machine.attributes, node.attributes):
-                return node.node_id
-    return ""
+    named = await find_node(client, os.uname().nodename)
+    if named and _is_active(named):
+        is_declared = HOSTNAME not in named.attributes  # `run` takes it for this machine.
+        if is_declared or await _match_machine([named]):
+            return named.node_id
+    if only_named:
+        return ""
+    nodes = [node async for node in client.fleet.list_all_nodes() if HOSTNAME in node.attributes]
+    return await _match_machine(list(filter(_is_active, nodes)))
 
 
-async def _discovered_nodes(client: Client) -> AsyncGenerator[fleet_pb2.Node]:
-    """Yield the likely node first, which usually saves listing the fleet."""
-    if named := await find_node(client, os.uname().nodename):
-        yield named
-    async for node in client.fleet.list_all_nodes():
-        if HOSTNAME in node.attributes:
-            yield node
+def _is_active(node: fleet_pb2.Node) -> bool:
+    return not node.provider and (node.state != node.STATE_LOST or any(node.used.values()))
+
+
+async def _match_machine(nodes: Sequence[fleet_pb2.Node]) -> str:
+    if not nodes:
+        return ""
+    machine = await asyncio.to_thread(discover)
+    matches = (node for node in nodes if is_same_machine(machine.attributes, node.attributes))
+    return next((node.node_id for node in matches), "")
 
 
 async def _acquire(lock: MachineLock) -> None:
@@ -192,19 +209,16 @@ async def _ask(endpoints: Sequence[str], tls: TlsFiles | None, token: str | None
         return None
 
 
-async def _wait_for_leases() -> None:
-    """Wait until the work that outlived a `down` has lost its leases."""
+async def _wait_for_earlier_work() -> None:
+    """Wait for the work that outlived a `down`, or raise ConfigError if that would take long."""
     for record in load_cluster_records():
-        remaining_s = record.leases_end_s - system_time_s()
-        problem = (
-            f"work from the stopped cluster in {record.directory} "
-            f"may use this machine for another {remaining_s:.0f} s"
-        )
-        if remaining_s > LEASE_WAIT_S_MAX:
-            command = up_command(Path(record.directory))
-            raise ConfigError(
-                f"{problem}; try again then, or run `{command}` and release it before you stop the cluster"
-            )
-        if remaining_s > 0:
-            _log.warning("waiting: %s", problem)
+        remaining_s = record.work_ends_s - system_time_s()
+        problem = f"work from the stopped cluster in {record.directory} may still use this machine"
+        if 0 < remaining_s <= WAIT_S_MAX:
+            _log.warning("waiting %.0f s, because %s", remaining_s, problem)
             await asyncio.sleep(remaining_s)
+        elif remaining_s > 0 and await asyncio.to_thread(os.path.exists, record.directory):
+            raise ConfigError(
+                f"{problem}; restart that cluster with `{up_command(Path(record.directory))}`, "
+                "and either use it or release its allocations before you stop it"
+            )

@@ -124,18 +124,18 @@ class ClusterRecord:
     """A directory in which the user has run `up`. Its run file tells whether the cluster is still started.
 
     Attributes:
-        leases_end_s: After `down`, the time until which the cluster's work may still use this machine.
+        work_ends_s: After `down`, the time until which the cluster's work may still use this machine.
     """
 
     directory: str
-    leases_end_s: int = 0
+    work_ends_s: int = 0
 
     def save(self) -> bool:
         """Return whether the record was written. A cluster must also run without a writable home."""
         try:
             _write_private(self._path(), json.dumps(asdict(self)).encode())
             for record in load_cluster_records():
-                if not os.path.exists(record.directory) and record.leases_end_s < system_time_s():
+                if not os.path.exists(record.directory) and record.work_ends_s < system_time_s():
                     record._path().unlink(missing_ok=True)
         except OSError:
             return False
@@ -157,7 +157,7 @@ def load_cluster_records() -> list[ClusterRecord]:
         with suppress(OSError, *_DAMAGED):
             stats = path.stat()
             values = read_small_json(path)
-            record = ClusterRecord(str(values["directory"]), int(values.get("leases_end_s", 0)))
+            record = ClusterRecord(str(values["directory"]), int(values.get("work_ends_s", 0)))
             if stats.st_uid == os.geteuid():
                 found[record.directory] = stats.st_mtime_ns, record
     return [record for _, record in sorted(found.values(), key=lambda each: -each[0])]

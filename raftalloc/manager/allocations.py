@@ -25,7 +25,7 @@ from raftalloc.manager.acquire_options import (
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.misuse import AsyncOnly
-from raftalloc.manager.self_waits import SelfWaitGuard, is_available
+from raftalloc.manager.requires.self_waits import SelfWaitGuard, is_available
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:

@@ -197,8 +197,8 @@ class EmbeddedBackend:
         if self._config_path:
             file = shlex.quote(os.path.abspath(self._config_path))
             return (
-                f"to use that cluster, give it your settings with `raftalloc apply --all -f {file}` "
-                "and create the manager with its endpoints or its own config_path"
+                "to use that cluster, create the manager with its endpoints or its own config_path "
+                f"(its administrator can add your settings with `raftalloc apply --all -f {file}`)"
             )
         backups = (f"{self._directory}.old{number or ''}" for number in itertools.count())
         backup = next(path for path in backups if not os.path.exists(path))

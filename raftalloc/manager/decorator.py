@@ -20,8 +20,8 @@ from weakref import WeakKeyDictionary
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.errors import InvalidRequest
-from raftalloc.manager.holds import Hold, blocking_request
-from raftalloc.manager.lazy_results import Held, extend_hold
+from raftalloc.manager.requires.holds import Hold, blocking_request
+from raftalloc.manager.requires.lazy_results import Held, extend_hold
 
 if TYPE_CHECKING:
     from raftalloc.client.rpc.loop_thread import LoopThread

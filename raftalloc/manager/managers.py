@@ -34,10 +34,10 @@ from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.copies import restore_copy
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
-from raftalloc.manager.holds import blocking_request
 from raftalloc.manager.pools import PoolMixin
 from raftalloc.manager.quotas import QuotaMixin
 from raftalloc.manager.rate_limits import RateLimitMixin
+from raftalloc.manager.requires.holds import blocking_request
 from raftalloc.manager.scheduling import SchedulingMixin
 from raftalloc.manager.setup import SetupMixin
 from raftalloc.manager.sync_handles import SyncAllocation, SyncReservation

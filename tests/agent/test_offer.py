@@ -1,6 +1,7 @@
 """Only one of the user's allocators offers this machine."""
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -117,3 +118,19 @@ def test_machine_is_offered_after_down_only_once_its_leases_are_lost():
         cli("down")
         assert track()
         assert held.lost
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.parametrize("duration", ["", "--duration 1h"])
+def test_card_without_a_lease_stays_held_after_down(duration):
+    cli(UP)
+    cli(f"node register {os.uname().nodename} cpu=1 --gpu T4:1")
+    cli(f"submit gpu=1 {duration}")
+    cli("down")
+    with pytest.raises(ConfigError, match="release its allocations"):
+        track()
+    cli(UP)
+    cli("allocation release --agent cli --yes")
+    cli("down")
+    assert track()

@@ -58,6 +58,7 @@ async def spec(record, wait):
     await manager.start_resource_tracking()
     request = ResourceRequest(
         agent_id=f"risk-analyzer-7d9f8b6c5-{os.getpid()}",
+        workflow_id="audit",
         priority=Priority.MEDIUM,
         resources={"gpu": 1},
         duration=3600,

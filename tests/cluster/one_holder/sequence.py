@@ -114,6 +114,10 @@ class Sequence:
             job.end()
         for server in self._servers.values() if with_leases else ():
             server.release_all()
+        # A job without a lease that ended during an outage has reported that it could not release.
+        for cluster in filter(LocalCluster.running, self._clusters()):
+            words = ["allocation", "release", "--workflow", "audit", "--yes"]
+            CliRunner().invoke(app, [*words, "--config", cluster.config.path])
 
     def _start_job(self, kind):
         record = self._root / f"{next(self._numbers)}-{kind}.uses"

@@ -1,19 +1,18 @@
 """No ordinary sequence of commands and programs gives a card to two holders at once."""
 
-import os
 from contextlib import closing
 
 import pytest
 
 from tests.agent.fake_nvml import install
 from tests.cluster.one_holder.jobs import find_overlaps
-from tests.cluster.one_holder.programs import CARDS, ROOT
+from tests.cluster.one_holder.programs import CARDS
 from tests.cluster.one_holder.sequence import Sequence
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 STEPS = 9
-CI_SEEDS = (0, 1, 2)
+CI_SEEDS = (1, 24, 27, 41)
 SEEDS = [
     pytest.param(seed, marks=() if seed in CI_SEEDS else pytest.mark.long) for seed in range(100)
 ]
@@ -24,7 +23,6 @@ def test_holders_never_overlap_and_every_remedy_works(seed, tmp_path, monkeypatc
     install(CARDS, monkeypatch.setattr)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
-    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
     with closing(Sequence(tmp_path, seed)) as sequence:
         for _ in range(STEPS):
             sequence.step()

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.offer import longest_lease_s
+from raftalloc.agent.offer import remaining_work_s
 from raftalloc.base.sockets import local_ports
 from raftalloc.cli.local_cluster import GroupError
 from raftalloc.client.client import Client
@@ -69,15 +69,15 @@ def check_settings_unused(cluster: LocalCluster) -> None:
 
 async def take_down(cluster: LocalCluster) -> list[str]:
     """Stop a cluster so that clients no longer find it. Return the IDs of the replicas that were killed."""
-    lease_s = int(DEFAULT_LEASE_TTL_S)  # Assumed if the cluster cannot say.
+    work_s = int(DEFAULT_LEASE_TTL_S)  # Assumed if the cluster cannot say.
     if cluster.running():
         with suppress(RaftallocError):
             async with Client(
                 cluster.endpoints, tls=cluster.tls, token="", timeout=_QUERY_SECONDS
             ) as client:
-                lease_s = await longest_lease_s(client)
+                work_s = await remaining_work_s(client)
     killed = await cluster.stop_replicas()
-    leases_end_s = int(system_time_s()) + 1 + lease_s if lease_s else 0
-    ClusterRecord(str(cluster.directory.resolve()), leases_end_s).save()
+    work_ends_s = int(system_time_s()) + 1 + work_s if work_s else 0
+    ClusterRecord(str(cluster.directory.resolve()), work_ends_s).save()
     cluster.forget()
     return killed

@@ -20,7 +20,7 @@ from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
-from raftalloc.manager.holds import Hold, Owner, Use, lazy_holds
+from raftalloc.manager.requires.holds import Hold, Owner, Use, lazy_holds
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

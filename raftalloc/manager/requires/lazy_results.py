@@ -31,7 +31,7 @@ from itertools import chain
 from os import PathLike
 from typing import Any, Final, Self
 
-from raftalloc.manager.holds import Hold, Use, warn_once
+from raftalloc.manager.requires.holds import Hold, Use, warn_once
 
 _STANDARD_TYPES: Final = (Generator, AsyncGenerator, ExitStack, AsyncExitStack, chain)
 _LIFECYCLE_METHODS: Final = frozenset({"start", "close", "aclose"})

@@ -1,0 +1,1 @@
+"""The holds that outlast a call of a `requires` function."""
