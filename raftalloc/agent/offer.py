@@ -220,5 +220,6 @@ async def _wait_for_earlier_work() -> None:
         elif remaining_s > 0 and await asyncio.to_thread(os.path.exists, record.directory):
             raise ConfigError(
                 f"{problem}; restart that cluster with `{up_command(Path(record.directory))}`, "
-                "and either use it or release its allocations before you stop it"
+                "and either use it, or have the holders release its allocations before you stop it. "
+                "`raftalloc node remove NODE --force` ends them all"
             )

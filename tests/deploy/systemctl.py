@@ -22,7 +22,9 @@ def read_unit(path, instance=""):
     """Return the values of each setting, with the specifiers expanded."""
     settings = defaultdict(list)
     for name, value in re.findall(r"^(\w+)=(.*)$", path.read_text(), re.MULTILINE):
-        settings[name].append(re.sub("%(.)", lambda m: {"%": "%", "h": "~", "i": instance}[m[1]], value))
+        settings[name].append(
+            re.sub("%(.)", lambda m: {"%": "%", "h": "~", "i": instance}[m[1]], value)
+        )
     return settings
 
 

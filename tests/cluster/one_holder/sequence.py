@@ -114,10 +114,16 @@ class Sequence:
             job.end()
         for server in self._servers.values() if with_leases else ():
             server.release_all()
-        # A job without a lease that ended during an outage has reported that it could not release.
+        self._release_leftovers()
+
+    def _release_leftovers(self):
+        """Release the grants without a lease whose jobs ended during an outage. Only their users can."""
+        release = ["allocation", "release", "--workflow", "audit", "--yes"]
         for cluster in filter(LocalCluster.running, self._clusters()):
-            words = ["allocation", "release", "--workflow", "audit", "--yes"]
-            CliRunner().invoke(app, [*words, "--config", cluster.config.path])
+            if cluster.directory == self._joined:
+                with self._as_user("alice", "a"):
+                    CliRunner().invoke(app, release)
+            CliRunner().invoke(app, [*release, "--config", cluster.config.path])
 
     def _start_job(self, kind):
         record = self._root / f"{next(self._numbers)}-{kind}.uses"
