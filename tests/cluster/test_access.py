@@ -119,7 +119,8 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
     cli(cluster, "auth unbind carol")
     cli(cluster, "auth bind alice --role agent --scope red")
     cli(cluster, "submit cpu=1 --agent red_1", user="alice")
-    assert "set --type to red" in cli(cluster, "submit cpu=1 -a x", user="alice", code=5).output
+    assert "set --type to red" in cli(cluster, "submit cpu=1 --type x", user="alice", code=5).output
+    assert '"red"' in cli(cluster, "submit cpu=1 -a x --duration 1s --json", user="alice").stdout
     assert '"red"' in cli(cluster, "submit cpu=1 --duration 1s --json", user="alice").stdout
     cli(cluster, "submit cpu=1 --agent red_1 --priority critical", user="alice", code=5)
     cli(cluster, "auth can-i allocate --scope red", user="alice")

@@ -66,10 +66,10 @@ def test_jobs_of_the_released_controller_finish_under_the_new_one(
         monkeypatch.undo()
         site = Site(plane, system, namespace)
         request.addfinalizer(lambda: remove_jobs_and_nodes(site))
-        leave_jobs_in_every_state(site)
+        leave_jobs_in_every_state(site, version)
 
         controller = system.start_controller(plane.kubeconfig)
-        label_job(site, "waiting", "high")  # The released replicas cannot change a priority.
+        label_job(site, "waiting", "high")  # Replicas before 0.5.0 cannot change a priority.
         eventually(lambda: PRIORITY_HIGH in {each.priority for each in site.allocations()})
         eventually(lambda: all(map(is_tracked, map(site.pods().get, site.placed()))))
 
@@ -86,7 +86,7 @@ def test_jobs_of_the_released_controller_finish_under_the_new_one(
         assert "Traceback" not in controller.log.read_text()
 
 
-def leave_jobs_in_every_state(site):
+def leave_jobs_in_every_state(site, version):
     """Bring each Job of `COMPLETIONS` into its state, and kill the controller."""
 
     def add(name, count, node="", **spec):
@@ -104,7 +104,9 @@ def leave_jobs_in_every_state(site):
     add("requeued", 1)
     site.add_node({"job": "granted"}, cpu=1)
     site.add_pod("blocker", select={"job": "granted"})
-    site.add_node({"job": "rejected"}, gpu=1, taints=[GPU_TAINT])
+    # Before 0.5.0, the GPU taint alone got a Job rejected.
+    taint = GPU_TAINT if version < "0.5.0" else {"key": "closed", "effect": "NoSchedule"}
+    gpu_node = site.add_node({"job": "rejected"}, gpu=1, taints=[taint])
     site.await_agreement(7)
     add("waiting", 2, node="sweep")
     add("granted", 1, node="granted")
@@ -116,6 +118,7 @@ def leave_jobs_in_every_state(site):
     eventually(lambda: terminating(site))
     site.system.kill_controller()
 
+    site.plane.patch(f"/api/v1/nodes/{gpu_node}", {"spec": {"taints": [GPU_TAINT]}})
     requeued_node = site.placed()[pod_of("requeued")]
     site.remove(*terminating(site))
     cli(site.system, f"node uncordon {requeued_node}")

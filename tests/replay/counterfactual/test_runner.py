@@ -369,9 +369,13 @@ def test_truncated_history_is_evaluated_from_the_oldest_snapshot(
 ):
     """The run starts from the oldest retained snapshot."""
     monkeypatch.setenv("RAFTALLOC_STORAGE_SNAPSHOT_ENTRIES", "10")
-    monkeypatch.setattr(
-        components, "Retention", lambda store, **_: Retention(store, age_ms_max=0, bytes_max=4_000)
-    )
+    retentions = []
+
+    def small_retention(store, **_):
+        retentions.append(Retention(store, age_ms_max=0, bytes_max=4_000))
+        return retentions[0]
+
+    monkeypatch.setattr(components, "Retention", small_retention)
 
     async def from_cluster() -> tuple[dict[str, Any], list[int]]:
         async with embedded_transport(tmp_path) as transport:
@@ -381,8 +385,10 @@ def test_truncated_history_is_evaluated_from_the_oldest_snapshot(
             client = Client(transport=transport)
             while (await client.admin.status()).lowest_index <= 10:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)  # Retention waits for the rollups.
-            report = await evaluate(ClusterSource(client), Overrides())
-        return report, SnapshotStore(SystemDisk(), f"{tmp_path}/data/events/snapshots").indices()
+            async with retentions[0]._pass_lock:  # Another pass would delete the oldest snapshot.
+                report = await evaluate(ClusterSource(client), Overrides())
+                store = SnapshotStore(SystemDisk(), f"{tmp_path}/data/events/snapshots")
+                return report, store.indices()
 
     report, snapshots = run(from_cluster())
     assert report["same"]
