@@ -32,7 +32,7 @@ def test_both_classes_stay_on_the_fast_path(monkeypatch, indexed):
         assert harness.replicas.batched - before == len(requests)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(campaign(short=1, long=8)))
 def test_random_workload(seed):
     walk, rng = Walk(), SeededRandom(seed)

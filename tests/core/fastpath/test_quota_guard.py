@@ -27,6 +27,7 @@ from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import FastPathReplica
 from tests.core.support.walk import QUOTAS, TYPES, Walk
+from tests.marks import heavy_after_first
 from tools.support.choices import RandomSource, SeededRandom
 
 
@@ -113,12 +114,12 @@ def run_quota_walk(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", heavy_after_first(range(2)))
 def test_commands_are_batched_under_reservations_and_quota_rules(seed):
     assert min(run_quota_walk(seed, 30)) > 20
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", heavy_after_first(range(2)))
 @pytest.mark.slow
 def test_commands_are_batched_under_budgets_and_per_agent_limits(seed):
     assert run_quota_walk(seed, 30, metered_quotas)[0] > 20

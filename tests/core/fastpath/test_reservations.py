@@ -237,7 +237,7 @@ def test_all_paths_agree_on_a_booked_fleet(seed, nodes, rules, preemption):
     assert all(replicas.seen[name] for name in expected), replicas.seen
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("compiled", [False, True])
 def test_the_index_skips_only_nodes_that_a_reservation_needs(compiled, monkeypatch):
     """Many leaves, more shapes than are cached, and a fleet that fills until ends are imposed."""
