@@ -88,7 +88,7 @@ class Source(Protocol):
 
 
 class Use(Enum):
-    """What a hold's result is doing."""
+    """The state of a held result."""
 
     UNUSED = auto()
     BETWEEN_ITEMS = auto()

@@ -123,7 +123,7 @@ class SelfWaitGuard:
         return await self._suspend_idle(0) or await self._end_own(question, is_patient=False)
 
     async def _suspend_idle(self, handover_s: float) -> bool:
-        """Suspend one hold whose result nobody is reading, as in the list of a `gather`."""
+        """Suspend one hold whose result is not being read, as in the list of a `gather`."""
         for hold in self._rival_holds():
             with hold.lock:
                 is_orphan = hold.owner.has_ended and hold.idle_s >= handover_s
