@@ -1631,6 +1631,7 @@ class ListRequest(_message.Message):
     agent_type: _builtins.str
     workflow_id: _builtins.str
     node_id: _builtins.str
+    """A node or provider that supplies any part of the allocation."""
     state: _types_pb2.Allocation.State.ValueType
     """LIVE or WAITING. If unspecified, both are returned."""
     request_id: _builtins.int
@@ -1834,6 +1835,7 @@ class ExplainResponse(_message.Message):
     STALE_FIELD_NUMBER: _builtins.int
     IMPOSED_END_MS_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1905,6 +1907,10 @@ class ExplainResponse(_message.Message):
         nothing else is running.
         """
 
+    @_builtins.property
+    def holders(self) -> _types_pb2.Holders:
+        """For a pending request, the holders of the first kind in `blockers`."""
+
     def __init__(
         self,
         *,
@@ -1928,10 +1934,11 @@ class ExplainResponse(_message.Message):
         stale: _builtins.bool = ...,
         imposed_end_ms: _builtins.int = ...,
         reservation_id: _builtins.int = ...,
+        holders: _types_pb2.Holders | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "never", b"never"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

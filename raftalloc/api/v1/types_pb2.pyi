@@ -701,6 +701,7 @@ class Rejection(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
     NUMBERS_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """The reason code, such as QUOTA_EXCEEDED or NO_CAPACITY. See docs/reference/errors.md."""
     field: _builtins.str
@@ -713,6 +714,12 @@ class Rejection(_message.Message):
     def numbers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The relevant quantities in canonical units, such as `asked`, `free_most`, `limit` and `used`."""
 
+    @_builtins.property
+    def holders(self) -> Global___Holders:
+        """For an allocation request that lacks capacity or quota, the holders of the kind that is short.
+        In a batch, only the first 256 rejected or queued rows have them.
+        """
+
     def __init__(
         self,
         *,
@@ -721,14 +728,93 @@ class Rejection(_message.Message):
         message: _builtins.str = ...,
         remedy: _builtins.str = ...,
         numbers: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        holders: Global___Holders | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "field", b"field", "message", b"message", "numbers", b"numbers", "remedy", b"remedy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "field", b"field", "holders", b"holders", "message", b"message", "numbers", b"numbers", "remedy", b"remedy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Rejection: _TypeAlias = Rejection  # noqa: Y015
+
+@_typing.final
+class Holders(_message.Message):
+    """The agents that hold the most of a resource, among the allocations that the caller may view."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    AGENTS_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    stale: _builtins.bool
+    """Whether a busy server skipped the search. It then repeats the agents of an earlier result whose
+    `allocation_id` is still live, so amounts may be outdated and holders may be missing.
+    """
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:
+        """The three largest holders in descending order. The requesting agent may follow, if it holds less."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        agents: _abc.Iterable[Global___Holder] | None = ...,
+        stale: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "kind", b"kind", "stale", b"stale"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holders: _TypeAlias = Holders  # noqa: Y015
+
+@_typing.final
+class Holder(_message.Message):
+    """One agent's holding of a resource."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    ALLOCATIONS_COUNT_FIELD_NUMBER: _builtins.int
+    UNBOUNDED_FIELD_NUMBER: _builtins.int
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    GRANTED_MS_FIELD_NUMBER: _builtins.int
+    PROJECT_FIELD_NUMBER: _builtins.int
+    agent_id: _builtins.str
+    amount: _builtins.int
+    """The total amount, in canonical units."""
+    allocations_count: _builtins.int
+    """The number of allocations that add up to `amount`."""
+    unbounded: _builtins.bool
+    """Whether any of them has neither a lease nor an end."""
+    allocation_id: _builtins.int
+    """The oldest of them."""
+    granted_ms: _builtins.int
+    """The time at which that allocation was granted."""
+    project: _builtins.str
+    """That allocation's label `mcp.project`: the directory of a coding agent."""
+    def __init__(
+        self,
+        *,
+        agent_id: _builtins.str = ...,
+        amount: _builtins.int = ...,
+        allocations_count: _builtins.int = ...,
+        unbounded: _builtins.bool = ...,
+        allocation_id: _builtins.int = ...,
+        granted_ms: _builtins.int = ...,
+        project: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allocation_id", b"allocation_id", "allocations_count", b"allocations_count", "amount", b"amount", "granted_ms", b"granted_ms", "project", b"project", "unbounded", b"unbounded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holder: _TypeAlias = Holder  # noqa: Y015
 
 @_typing.final
 class StartEstimate(_message.Message):
@@ -962,6 +1048,7 @@ class Allocation(_message.Message):
     TERMINATION_REASON_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OVERTAKEN_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     request_id: _builtins.int
     """The ID of the originating request. The members of a request with `count` n have the IDs
@@ -1056,6 +1143,10 @@ class Allocation(_message.Message):
         and `run.program`.
         """
 
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holders]:
+        """For such a request, the present holders of each kind that it asked for."""
+
     def __init__(
         self,
         *,
@@ -1098,10 +1189,11 @@ class Allocation(_message.Message):
         termination_reason: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         overtaken: _builtins.str = ...,
+        holders: _abc.Iterable[Global___Holders] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "holders", b"holders", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
