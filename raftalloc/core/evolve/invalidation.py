@@ -395,6 +395,7 @@ def on_queued(state: State, queued: Queued) -> None:
 
 
 def before_dequeue(state: State, request_id: int) -> None:
+    state.caches.dequeued_ms = state.now_ms
     _on_requests_changed(state, request_id)
     state.caches.unplannable.pop(request_id, None)
     state.reservations.has_sharing_changed = True

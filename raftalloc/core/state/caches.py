@@ -104,6 +104,7 @@ class Caches:
             are unchanged. Dropped when a pool or tenant changes.
         weights_version: The fleet version for which the `best_fit` weights were checked, or -1 to force
             a check. Any other fleet version causes one too.
+        dequeued_ms: When a request last left the queue. It only helps to choose between the fast and slow paths.
     """
 
     demands: dict[Hashable, object] = field(default_factory=dict)
@@ -118,3 +119,4 @@ class Caches:
     new_plans: dict[int, None] = field(default_factory=dict)
     backfill_key: tuple[object, ...] | None = None
     weights_version: int = 0
+    dequeued_ms: int = 0
