@@ -42,8 +42,6 @@ from tools.bench.agents.workload import Tally
 from tools.bench.busy import workload
 
 MODES: Final = ("busy", "queued")
-SPEED_UP: Final = 40
-"""Tasks run this many times faster than in `workload`, so that 2,000 agents can offer 1,780 tasks a second."""
 LEASE_SECONDS: Final = 30
 _CONNECT_SECONDS: Final = 120
 _LONG_POLL_SECONDS: Final = LONG_POLL_MS / 1000
@@ -98,7 +96,7 @@ class Agent:
         else:
             tally.connections += 1
             await START.event.wait()
-            offset = self._rng.uniform(0, START.period) or task.run_ms / 1000 / SPEED_UP
+            offset = self._rng.uniform(0, START.period) or task.run_ms / 1000 / workload.SPEED_UP
             self._due = time.perf_counter() + offset
             await asyncio.sleep(offset)
             response = await self._allocate(task.request, tally)
@@ -111,7 +109,7 @@ class Agent:
             tally.calls += 1
             renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
             await START.event.wait()
-            await self._hold(held, task.run_ms / 1000 / SPEED_UP, is_followed=is_followed)
+            await self._hold(held, task.run_ms / 1000 / workload.SPEED_UP, is_followed=is_followed)
             task = next(tasks)
             if self._keeps_queue_full:
                 response = await self._allocate(task.request, tally)

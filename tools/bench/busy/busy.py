@@ -1,8 +1,14 @@
-"""The cost of a grant to separate agents on a busy fleet, beside release 0.4.0.
+"""The cost of a grant to separate agents on a busy fleet, beside the last release.
 
 `workload` defines the fleet and its tasks. `--quick` only shows that the cases work: it runs a tenth
 of the nodes and agents, which saturates nothing, so it omits the release and the ratios.
-`--case` selects from:
+`--case` selects from these loads of real managers, on which the release runs its own client:
+
+    queue           2,000 compete for 120 nodes: paced at the release's peak rate, and then saturated
+    fan_out         one manager gathers 2,000 waiting calls, and then 20,000
+    surge           1,000 of one tenant start together beside another tenant, and then 2,000
+
+and from these, whose lighter agents can saturate a replica from one core:
 
     free            2,000 agents saturate a replica, and the fleet has free capacity
     deep            they compete for 120 nodes of a full fleet, and the queue stays deep
@@ -29,6 +35,7 @@ from typing import Final
 from tools.bench.agents import agents
 from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
+from tools.bench.busy.managers import loads
 from tools.bench.busy.replica import Load
 from tools.bench.busy.state_machine import Costs
 from tools.bench.figures import Figures
@@ -38,7 +45,7 @@ from tools.bench.support.children import ROOT, ChildFailed
 from tools.support import releases
 
 NAME: Final = "busy"
-BASELINE: Final = "0.4.0"
+BASELINE: Final = "0.5.0"
 DEPTHS: Final = (0, 1_000, 10_000)
 RELEASES_PER_DEPTH: Final = 2_000
 SECONDS_PER_DEPTH: Final = 20
@@ -57,7 +64,10 @@ LOADS: Final = {
     "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS), settle_seconds=30),
     "replicated": replace(FREE, replicas=3),
 }
-CASES: Final = (*LOADS, "callers", "holders", "state_machine")
+FAN_OUTS: Final = (2_000, 20_000)
+SURGES: Final = (1_000, 2_000)
+MANAGER_CASES: Final = ("queue", "fan_out", "surge")
+CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", "state_machine")
 _WITHOUT_BASELINE: Final = ("paced", "overload")
 _BASELINE_PREFIX: Final = "baseline_"
 
@@ -112,6 +122,8 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
     if case == "state_machine":
         stages = _measure_state_machine(context, tree)
+    elif case in MANAGER_CASES:
+        stages = asyncio.run(_measure_managers(context, directory, tree, case))
     elif case == "holders":
         holders = side_effects.HOLDERS // (10 if context.quick else 1)
         seconds = agents.QUICK_SECONDS if context.quick else agents.SECONDS
@@ -123,6 +135,27 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     for stage, results in stages.items():
         for name, (value, unit) in results.items():
             context.figures.add(NAME, f"{prefix}{stage}_{name}", value, unit)
+
+
+async def _measure_managers(
+    context: Context, directory: Path, tree: Path, case: str
+) -> dict[str, Results]:
+    divisor = 10 if context.quick else 1
+    is_baseline = tree != ROOT
+    if case == "queue":
+        peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")
+        rate = 0 if is_baseline else peak or QUICK_RATE
+        load = replace(LOADS["deep"].divided_by(divisor), rate=rate)
+        seconds = LOAD_SECONDS / (5 if context.quick else 1)
+        return await loads.measure_queue(directory, tree, load, seconds)
+    measure_size = loads.measure_surge if case == "surge" else loads.measure_fan_out
+    sizes: tuple[int, ...] = SURGES if case == "surge" else FAN_OUTS
+    if context.quick or is_baseline:  # The release needs many minutes for the larger size.
+        sizes = sizes[:1]
+    return {
+        f"{case}_{size}": await measure_size(directory / str(size), tree, size // divisor)
+        for size in sizes
+    }
 
 
 def _measure_state_machine(context: Context, tree: Path) -> dict[str, Results]:
@@ -168,9 +201,12 @@ def _measure_replica(
 
 def _compare_with_targets(figures: Figures) -> None:
     for name, figure, target in (
-        ("grants per CPU second, free capacity", "free_grants_per_cpu", "at least 3"),
-        ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 2"),
-        ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 3"),
+        ("grants per CPU second, managers' queue", "queue_grants_per_cpu", "at least 1.8"),
+        ("leader's CPU for 2,000 gathered calls", "fan_out_2000_leader_cpu", "at most 0.33"),
+        ("other tenant's p99 in a surge of 1,000", "surge_1000_other_p99", "at most 0.2"),
+        ("grants per CPU second, free capacity", "free_grants_per_cpu", "at least 0.9"),
+        ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 1.3"),
+        ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
         ("one caller's latency", "callers_single_p50", "at most 1.1"),
         ("rate of batches of 100", "callers_batch_100", "at least 0.9"),
@@ -182,6 +218,8 @@ def _compare_with_targets(figures: Figures) -> None:
         label = f"{name} / {BASELINE}" + (f" (target: {target})" if target else "")
         figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
     for label, over, under in (
+        ("CPU, 20,000 gathered / 2,000 (target: at most 12)", "fan_out_20000_leader_cpu", "fan_out_2000_leader_cpu"),
+        (f"other's p99, surge of 2,000 / 1,000 on {BASELINE}", "surge_2000_other_p99", "baseline_surge_1000_other_p99"),
         (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
         ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
         ("the same, just after they arrive", "surge_grants", "peak_grants"),
@@ -191,8 +229,9 @@ def _compare_with_targets(figures: Figures) -> None:
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
         figures.relate(label, (NAME, over), [(NAME, under, 1.0)])
-    if (p99_ms := figures.median(NAME, "paced_p99")) is not None:
-        figures.ratios["p99 at the paced rate / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)
+    for stage in "paced", "queue_paced":
+        if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
+            figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)
 
 
 def relate(_figures: Figures) -> None:

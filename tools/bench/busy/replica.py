@@ -74,7 +74,7 @@ class Load:
 
 async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> list[Results]:
     """Run the `raftalloc` package in `tree`, and return the results for each number of agents."""
-    async with _start_replicas(directory, tree, load.replicas) as running:
+    async with start_replicas(directory, tree, load.replicas) as running:
         cluster = running.replicas
         leader = cluster.endpoint(running.leader)
         target = json.dumps([str(cluster.config.path), leader])
@@ -82,7 +82,7 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
             Client([leader], tls=cluster.tls, timeout=120, attempt_timeout=120) as client,
             ResourceManager(config_path=cluster.config.path, timeout=120) as manager,
         ):
-            await _set_up_fleet(client, load)
+            await set_up_fleet(client, load)
             results = []
             async with Generators(directory, target) as generators:
                 with on_cores(AGENT_CORES if load.replicas == 1 else CORES):
@@ -107,7 +107,7 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
 
 
 @asynccontextmanager
-async def _start_replicas(directory: Path, tree: Path, count: int) -> AsyncIterator[BenchCluster]:
+async def start_replicas(directory: Path, tree: Path, count: int) -> AsyncIterator[BenchCluster]:
     async with trees.cluster_type(tree).create(
         directory, replicas=count, any_ports=True
     ) as cluster:
@@ -128,7 +128,7 @@ async def _catch_up_rollups(running: BenchCluster, client: Client) -> float:
     return cpu_seconds(worker.pid)
 
 
-async def _set_up_fleet(client: Client, load: Load) -> None:
+async def set_up_fleet(client: Client, load: Load) -> None:
     """Fill the fleet with tasks that outlast the run, before the open nodes join it."""
     await client.analytics.set_prices(workload.PRICES)
     nodes: list[fleet_pb2.RegisterNodeRequest] = []
@@ -192,13 +192,13 @@ async def _observe(
     async with manager.acquire(
         memory="1MiB", agent_id="t1_lease", priority="CRITICAL", lease_ttl=SHORT_LEASE_SECONDS
     ) as short_lease:
-        shed_before = await asyncio.to_thread(_count_shed_calls, running)
+        shed_before = await asyncio.to_thread(read_metric, running, _SHED_CALLS)
         before = await read_counters()
         await generators.collect()
         critical_seconds = await _probe(manager, seconds)
         spent = {name: value - before[name] for name, value in (await read_counters()).items()}
         tally = await generators.collect()
-        shed = await asyncio.to_thread(_count_shed_calls, running) - shed_before
+        shed = await asyncio.to_thread(read_metric, running, _SHED_CALLS) - shed_before
         lost_leases = tally.lost_tasks + (short_lease.lost is not None)
 
     grants, elapsed = tally.calls, spent["elapsed"]
@@ -218,11 +218,13 @@ async def _observe(
     return results | _summarize_latencies({**tally.call_seconds, "critical": critical_seconds})
 
 
-def _count_shed_calls(running: BenchCluster) -> float:
+def read_metric(running: BenchCluster, name: str, label: str = "") -> float:
+    """Sum the leader's series of a metric whose labels contain `label`."""
     url = f"http://{running.replicas.config.replica(running.leader).http}/metrics"
     with urllib.request.urlopen(url, timeout=60) as response:
         lines = response.read().decode().splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith(_SHED_CALLS))
+    series = (line for line in lines if line.startswith(name) and label in line)
+    return sum(float(line.split()[-1]) for line in series)
 
 
 def _summarize_latencies(by_priority: dict[str, list[float]]) -> Results:

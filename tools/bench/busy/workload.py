@@ -23,6 +23,8 @@ TENANTS: Final = 20
 NODE_CORES: Final = 32
 MINUTE_MS: Final = 60_000
 WAIT_MS: Final = 24 * 60 * MINUTE_MS
+SPEED_UP: Final = 40
+"""On real replicas, tasks run this many times faster, so that 2,000 agents can offer 1,780 a second."""
 PRICES: Final = SetPricesRequest(
     prices={
         "rates": [

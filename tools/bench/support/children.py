@@ -34,10 +34,13 @@ class Child:
         self._log = log
 
     @classmethod
-    async def start(cls, module: str | Sequence[str], log: Path, **options: Any) -> Child:
+    async def start(
+        cls, module: str | Sequence[str], log: Path, tree: Path = ROOT, **options: Any
+    ) -> Child:
         """Run `python -m module OPTIONS` with the options as JSON, appending its stderr to `log`.
 
-        `module` may be a list that includes further arguments.
+        `module` may be a list that includes further arguments. The child imports the `raftalloc`
+        package in `tree`.
         """
         program = [module] if isinstance(module, str) else module
         with log.open("ab") as errors:
@@ -49,7 +52,8 @@ class Child:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=errors,
-                cwd=ROOT,
+                cwd=tree,
+                env=None if tree == ROOT else os.environ | {"PYTHONPATH": str(ROOT)},
                 limit=_LINE_BYTES_MAX,
                 start_new_session=True,
             )
