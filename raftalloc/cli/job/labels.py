@@ -7,7 +7,8 @@ import pwd
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.handles.holders import PROJECT_LABEL, format_age
+from raftalloc.api.labels import PROJECT_LABEL
+from raftalloc.client.handles.holders import format_age
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

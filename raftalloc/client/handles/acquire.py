@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, notices_pb2, types_pb2
 from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.holders import holders_after_wait, with_holders
 from raftalloc.client.handles.keepalive import (
     TIMEOUT_S_MIN,
     build_renew_request,
@@ -86,7 +87,7 @@ class Acquirer:
         self._open: dict[Receipt, allocator_pb2.AllocateRequest] = {}
         self._old_server_until = 0.0
         self._long_polls = 0
-        self._reporter = WaitReporter(client)
+        self._reporter = WaitReporter()
 
     async def acquire(
         self,
@@ -131,7 +132,7 @@ class Acquirer:
             await asyncio.shield(receipt.sender.task)
         response = receipt.response
         if response.WhichOneof("outcome") == "rejected":
-            refusal = Refusal.of(response.rejected)
+            refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
             return Decision((), refusal, 0.0, response.index, response.replayed)
         queued = queued_part(response)
         if queued is None:
@@ -197,7 +198,7 @@ class Acquirer:
         if ended.end_reason == CANCELLED and not cancel_index:
             return Decision((), _cancellation(ended), waited, response.index)
         refusal = _rejection_if_ended(ended, request.count) or _timeout_rejection(
-            queued, waited, len(allocations), max(request.count, 1), ended.overtaken
+            queued, waited, len(allocations), max(request.count, 1), ended
         )
         return Decision(allocations, refusal, waited, cancel_index or response.index)
 
@@ -331,13 +332,17 @@ def _rejection_if_ended(ended: types_pb2.Allocation, count: int) -> Refusal | No
 
 
 def _timeout_rejection(
-    queued: allocator_pb2.Queued, waited: float, granted: int, count: int, overtaken: str
+    queued: allocator_pb2.Queued,
+    waited: float,
+    granted: int,
+    count: int,
+    ended: types_pb2.Allocation,
 ) -> Refusal:
     """Build a rejection from the original reason for queueing and the time waited."""
-    cause = Refusal.of(queued.why)
+    cause = with_holders(Refusal.of(queued.why), holders_after_wait(queued.why, ended))
     part = f"{granted} of {count} granted, " if granted else ""
     position = f"from position {queued.position}" if queued.position else "in the queue"
-    reasons = filter(None, (cause.message or "no capacity became available", overtaken))
+    reasons = filter(None, (cause.message or "no capacity became available", ended.overtaken))
     return Refusal(
         code=cause.code or "DEADLINE",
         message=f"{part}waited {waited:.3g} s {position}: {'; '.join(reasons)}",

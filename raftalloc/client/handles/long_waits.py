@@ -5,21 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.handles.holders import describe_holders, find_holders
+from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.core.model.quantities import GPU
-from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
-    from raftalloc.client.client import Client
+    from raftalloc.api.v1 import allocator_pb2
 
 REPORT_DELAY_S: Final = 5.0
 REPORTS_PER_MINUTE: Final = 5
-"""Bounds the log lines and reads of a client that has thousands of pending requests."""
+"""Bounds the log lines of a client that has thousands of pending requests."""
 
 _log = logging.getLogger(__name__)
 
@@ -27,8 +23,7 @@ _log = logging.getLogger(__name__)
 class WaitReporter:
     """Reports each long wait of one client once."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self) -> None:
         self._reported_at: deque[float] = deque(maxlen=REPORTS_PER_MINUTE)
 
     async def report_later(
@@ -41,28 +36,11 @@ class WaitReporter:
         if is_limited or not _log.isEnabledFor(logging.WARNING):
             return
         times.append(loop_time())
-        pending = await self._look_up(queued)
-        kinds = [kind for kind in request.resources if queued.why.field == f"resources.{kind}"]
-        kinds += [kind for kind in request.resources if f"limit.{kind}" in queued.why.numbers]
-        is_about_gpus = queued.why.field.startswith(("gpu_models", f"resources.{GPU}"))
-        kind = kinds[0] if kinds else GPU if is_about_gpus else min(request.resources)
-        quota = pending.agent_type if queued.why.code == "QUOTA_EXCEEDED" else ""
-        holders = await find_holders(
-            self._client, kind, agent_id=request.agent_id, agent_type=quota
-        )
         _log.warning(
-            "request %d of agent %s is waiting at position %d: %s",
+            "request %d of agent %s is waiting at position %d, as of %.0f s ago: %s",
             queued.request_id,
             request.agent_id,
-            pending.position or queued.position,
-            "; ".join(filter(None, (queued.why.message, describe_holders(holders, kind)))),
+            queued.position,
+            REPORT_DELAY_S,
+            describe_reason(queued.why),
         )
-
-    async def _look_up(self, queued: allocator_pb2.Queued) -> types_pb2.Allocation:
-        request = allocator_pb2.ListRequest(
-            request_id=queued.request_id, state=types_pb2.Allocation.STATE_WAITING
-        )
-        with suppress(RaftallocError):
-            if found := (await self._client.allocator.list(request)).allocations:
-                return found[0]
-        return types_pb2.Allocation()

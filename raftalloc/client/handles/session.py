@@ -14,7 +14,7 @@ from raftalloc.client.handles.acquire import LEASE_EXPIRED, Acquirer, Decision
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cards import CardReader
 from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CLEANUP_TIMEOUT_S, CleanupTasks
-from raftalloc.client.handles.holders import name_holders, record_own
+from raftalloc.client.handles.holders import record_own
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.monitor import AllocationMonitor
 from raftalloc.client.handles.rollback import Rollbacks, wait_for_rollbacks
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DEFAULT_LEASE_TTL_S: Final = 30
-HOLDER_LOOKUP_INTERVAL_S: Final = 1.0
-"""Limits the reads that a stream of rejections adds to a full cluster."""
 
 
 class Session:
@@ -71,7 +69,6 @@ class Session:
         self._acquirer = Acquirer(client, self.rollbacks, urgent=urgent)
         self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()
-        self._next_holder_lookup = 0.0
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine on the session's loop."""
@@ -84,7 +81,7 @@ class Session:
         on_queued: OnQueued | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        decision = await self._decide(request, sent, on_queued, always_name_holders=False)
+        decision = await self._decide(request, sent, on_queued, names_deadlock=False)
         allocation = self._to_handle(decision)
         try:
             await allocation._read_cards()
@@ -219,7 +216,7 @@ class Session:
             warning = asyncio.create_task(nesting.warn_of_deadlock(self.client, request))
         try:
             while True:
-                decision = await self._decide(request, None, on_queued, always_name_holders=True)
+                decision = await self._decide(request, None, on_queued, names_deadlock=True)
                 has_lapsed = decision.refusal and decision.refusal.code == LEASE_EXPIRED
                 if not has_lapsed or request.idempotency.key:
                     return (
@@ -236,7 +233,7 @@ class Session:
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None,
         on_queued: OnQueued | None,
-        always_name_holders: bool,
+        names_deadlock: bool,
     ) -> Decision:
         task = asyncio.current_task()
         assert task is not None
@@ -249,17 +246,12 @@ class Session:
         refusal = decision.refusal
         if (
             refusal
-            and always_name_holders
+            and names_deadlock
             and not decision.allocations
             and (deadlock := await nesting.name_deadlock(self.client, request, refusal))
         ):
             return replace(decision, refusal=deadlock)
-        if decision.allocations or refusal is None or refusal.code != "NO_CAPACITY":
-            return decision
-        if loop_time() < self._next_holder_lookup and not always_name_holders:
-            return decision
-        self._next_holder_lookup = loop_time() + HOLDER_LOOKUP_INTERVAL_S
-        return replace(decision, refusal=await name_holders(self.client, refusal))
+        return decision
 
 
 def _check_grant(request: allocator_pb2.AllocateRequest, decision: Decision) -> None:

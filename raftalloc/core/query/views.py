@@ -98,9 +98,7 @@ def live_rows(
         if text:
             mask &= columns[column] == names.find(text)
     if node_id:
-        mask &= columns["node"] == (
-            state.fleet.row(node_id) if state.fleet.row(node_id) >= 0 else -2
-        )
+        mask &= _supplied_by(columns, state.fleet.row(node_id))
     if request_id:
         mask &= columns["request_id"] == request_id
     if under:
@@ -119,6 +117,17 @@ def live_rows(
         rows = rows[first]
         ids = ids[first]
     return rows[np.argsort(ids, kind="stable")[:limit]]
+
+
+def _supplied_by(columns: Mapping[str, Column], supplier: int) -> Mask:
+    """Mask the allocations that have a part from a node or provider. None has one from row -1."""
+    counts = columns["kind_count"]
+    if supplier < 0:
+        return np.zeros(len(counts), np.bool_)
+    mask: Mask = columns["node"] == supplier
+    for position in range(int(counts.max(initial=0))):
+        mask |= (columns["suppliers"][:, position] == supplier) & (counts > position)
+    return mask
 
 
 def _contains(state: State, string_ids: Column, search: str) -> Mask:
@@ -205,12 +214,14 @@ def pending_requests(
         ("agent_id", agent_id),
         ("agent_type", agent_type),
         ("workflow_id", workflow_id),
-        ("request_id", request_id),
     )
+    requests: Mapping[int, state_queue.PendingRequest] = state.queue.requests
+    if request_id:
+        requests = {request_id: requests[request_id]} if request_id in requests else {}
     wanted = search.casefold()
     matching = [
         pending_id
-        for pending_id, pending in work.counted(state.queue.requests.items(), 3)
+        for pending_id, pending in work.counted(requests.items(), 3)
         if pending_id > after
         and all(not value or getattr(pending.queued, name) == value for name, value in filters)
         and (not under or under in state.tenant_names(pending.queued.agent_type))
@@ -234,11 +245,11 @@ def waiting_counts(state: State) -> Counter[str]:
 
 
 def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequestView]:
-    """Return the given requests that are pending, in input order. Sorts the whole queue."""
+    """Return the given requests that are pending, in input order. For several, sorts the queue."""
     requests = state.queue.requests
     found = [pending_id for pending_id in request_ids if pending_id in requests]
-    if not found:
-        return []
+    if len(found) <= 1:
+        return [_pending_record(requests[each], ranking.position(state, each)) for each in found]
     positions = {
         pending_id: position
         for position, pending_id in enumerate(ranking.ordered_request_ids(state), 1)

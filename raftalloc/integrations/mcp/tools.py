@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.gpu_cards import card_sizes, list_cards
+from raftalloc.api.labels import PROJECT_LABEL
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.environment import job_variables
-from raftalloc.client.handles.holders import PROJECT_LABEL, describe_holders, find_holders
+from raftalloc.client.handles.holders import describe_holders
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, unknown_host
 from raftalloc.client.handles.variables import supplier_variables
@@ -276,11 +277,9 @@ class Tools:
     async def _explain(self, ticket: _Ticket, pending: types_pb2.Allocation) -> Result:
         result: Result = {"state": "waiting", "position": pending.position}
         with suppress(RaftallocError):  # It may have just left the queue.
-            blockers = (await ticket.manager.explain(pending.request_id)).blockers
-            reasons = [each.message for each in blockers[:3]]
-            if kind := next((each.kind for each in blockers if each.kind), ""):
-                holders = await find_holders(ticket.manager.client, kind, agent_id=self._agent_id)
-                reasons.append(describe_holders(holders, kind, own=" of yours"))
+            explanation = await ticket.manager.explain(pending.request_id)
+            reasons = [each.message for each in explanation.blockers[:3]]
+            reasons.append(describe_holders(explanation.holders, own="of yours"))
             result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
         return result
 

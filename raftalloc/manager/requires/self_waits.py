@@ -11,11 +11,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
-from raftalloc.client.handles.holders import find_holders
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
@@ -184,28 +183,38 @@ class SelfWaitGuard:
             return False
         lazy = [hold.allocation for hold in lazy_holds()]
         grants = filter(None, (each() for each in _LOOPS.keyrefs()))
-        tokens = {
-            tracker.message.id: tracker.message.fencing_token
+        held = [
+            tracker.message
             for each in grants
             if _LOOPS[each] is caller.loop and each not in lazy and self._is_rival(each)
             for tracker in each._trackers
             if tracker.is_held
-        }
-        if not tokens or not (short := await self._short_kinds(question)):
+        ]
+        if not held or not (short := await self._short_kinds(question)):
             return False
+        if short & await self._kinds_held_alone(held, question.request_id, why):
+            return True
+        tokens = {each.id: each.fencing_token for each in held}
+        return await name_deadlock(self._session.client, self._request, why, tokens) is not None
+
+    async def _kinds_held_alone(
+        self, held: list[types_pb2.Allocation], request_id: int, why: Refusal
+    ) -> set[str]:
+        """Return the kinds that only `held` uses. Unlike a listing, totals include other tenants."""
         client = self._session.client
-        # If a quota is short, only the holders that are charged to it matter.
-        quota = ""
-        if why.code == "QUOTA_EXCEEDED":
-            found = await client.allocator.get(allocator_pb2.GetRequest(id=question.request_id))
-            quota = found.allocation.agent_type
-        for kind in short:
-            holders = await find_holders(
-                client, kind, agent_id=self._request.agent_id, agent_type=quota
-            )
-            if holders and all(each.id in tokens for each in holders):
-                return True
-        return await name_deadlock(client, self._request, why, tokens) is not None
+        if why.code == "QUOTA_EXCEEDED":  # Only the holders that are charged to it matter.
+            found = await client.allocator.get(allocator_pb2.GetRequest(id=request_id))
+            question = quotas_pb2.GetQuotaUsageRequest(agent_type=found.allocation.agent_type)
+            held = [each for each in held if each.agent_type == question.agent_type]
+            totals = (await client.quotas.get_quota_usage(question)).quota.kinds
+            used = {each.kind: each.used for each in totals}
+        else:
+            used = {each.kind: each.used for each in (await client.usage.utilization()).kinds}
+        return {
+            kind
+            for kind, amount in used.items()
+            if 0 < amount <= sum(each.resources.get(kind, 0) for each in held)
+        }
 
     async def _short_kinds(self, question: allocator_pb2.ExplainRequest) -> set[str]:
         """Return the kinds that keep the request from starting; all of them if no blocker has one."""

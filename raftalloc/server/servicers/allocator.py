@@ -17,6 +17,7 @@ from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.query.explain_overtaking import overtaking_blockers
+from raftalloc.core.query.holders import Shortage
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.errors import InvalidRequest, Rejected
@@ -36,6 +37,7 @@ from raftalloc.server.convert.largest_first import sort_largest_first
 from raftalloc.server.convert.request_cache import RequestCache, fit_to_state
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.item_counts import BATCH_MAX
+from raftalloc.server.servicers.holders import HolderFinder, add_to_explanation
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.server.validation import PAGE_MAX
@@ -93,6 +95,7 @@ class AllocatorServicer:
         self._queries = queries
         self._default_policy = default_policy
         self._cache = RequestCache(default_policy)
+        self._holders = HolderFinder()
         self._estimates = estimates
         self._historical = historical
         self._owners = owners
@@ -133,6 +136,7 @@ class AllocatorServicer:
         envelope = CommandEnvelope(command, origin)
         result = yield from self._writer.commit(envelope, call)
         response = allocate_response(self._engine.state, envelope, result, 0)
+        self._holders.add_to_reply(self._engine.state, response, envelope, result.outcomes[0], call)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
             session = origin.session
             response.follow_id = self._notices.follow_grant(call.principal, session, granted[0].id)
@@ -164,6 +168,7 @@ class AllocatorServicer:
         rows = self._writer.fail_refused_rows(rows, call)
         result = await self._writer.submit(rows.envelopes, call)
         applied = batch_response.build_response(self._engine.state, rows, result)
+        self._holders.add_to_batch(self._engine.state, applied, rows, result, call)
         if view := call.view(self._engine.state):  # The dispatcher sees only encoded rows.
             redact(view, applied)
         return allocate_batch.build_response(requests, applied)
@@ -176,9 +181,11 @@ class AllocatorServicer:
         rows = self._writer.fail_refused_rows(rows, call)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
         message = batch_response.build_response(self._engine.state, rows, result)
+        if result is not None:
+            self._holders.add_to_batch(self._engine.state, message, rows, result, call)
         for outcome, subject_id in batch_response.incomplete_renewals(message, rows):
             try:
-                outcome.renew.allocation.CopyFrom(await self._lookup(subject_id))
+                outcome.renew.allocation.CopyFrom(await self._lookup(subject_id, call))
             except Rejected as error:
                 outcome.failure.CopyFrom(batch_response.failure_to_proto(error))
         return message
@@ -196,7 +203,7 @@ class AllocatorServicer:
         )
         result = yield from self._writer.commit(envelope, call)
         outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
-        allocation = _updated(result) or (yield partial(self._lookup, request.allocation_id))
+        allocation = _updated(result) or (yield partial(self._lookup, request.allocation_id, call))
         return allocator_pb2.RenewResponse(allocation=allocation, index=outcome.index)
 
     def RenewWait(
@@ -217,7 +224,7 @@ class AllocatorServicer:
         )
         result = await self._writer.submit([envelope], call)
         outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
-        allocation = _updated(result) or await self._lookup(request.allocation_id)
+        allocation = _updated(result) or await self._lookup(request.allocation_id, call)
         return allocator_pb2.ResizeResponse(allocation=allocation, index=outcome.index)
 
     async def Migrate(
@@ -227,8 +234,8 @@ class AllocatorServicer:
             requests.parse_migrate(request), request.idempotency, call
         )
         return allocator_pb2.MigrateResponse(
-            allocation=await self._lookup(request.allocation_id),
-            replacement=await self._lookup(outcome.subject),
+            allocation=await self._lookup(request.allocation_id, call),
+            replacement=await self._lookup(outcome.subject, call),
             index=outcome.index,
         )
 
@@ -241,7 +248,7 @@ class AllocatorServicer:
             return get_many(self._engine.state, request.ids, call.view(self._engine.state))
         subject_id = validation.required_id("id", request.id)
         await self._check_visible("id", subject_id, call)
-        return allocator_pb2.GetResponse(allocation=await self._lookup(subject_id))
+        return allocator_pb2.GetResponse(allocation=await self._lookup(subject_id, call))
 
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
@@ -278,6 +285,9 @@ class AllocatorServicer:
             explanation = explain.for_pending(self._engine.state, subject_id, self._engine.index)
             if explanation is None:
                 return await self._explain_decided_request(subject_id, call)
+            state = self._engine.state
+            requester = state.queue.requests[subject_id].queued.agent_id
+            add_to_explanation(state, explanation, requester, call.view(state))
             if not request.without_estimate:
                 outlook = await self._estimates.get_outlook(
                     [subject_id], timeout=call.timeout_seconds
@@ -343,7 +353,7 @@ class AllocatorServicer:
         if estimate.start_ms:
             decision.estimate_error_ms = decision.at_ms - estimate.start_ms
 
-    async def _lookup(self, subject_id: int) -> types_pb2.Allocation:
+    async def _lookup(self, subject_id: int, call: Call) -> types_pb2.Allocation:
         """Look up a live, pending or ended id. Raises Rejected (UNKNOWN_ALLOCATION)."""
         found = await self._queries.find(subject_id)
         if found is None:
@@ -362,6 +372,9 @@ class AllocatorServicer:
             withdrawn = PendingRequest(found.queued, 0, 0, found.index)
             blockers = overtaking_blockers(state, withdrawn, found.ended_ms)
             message.overtaken = "; ".join(blocker.message for blocker in blockers)
+            requester = found.queued.agent_id
+            for kind, _ in found.queued.demand:
+                message.holders.append(self._holders.find(state, Shortage(kind), requester, call))
         return message
 
 

@@ -16,7 +16,7 @@ from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.client.handles.holders import name_holders
+from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -79,11 +79,6 @@ def submit(
             request.agent_id = options.agent
             request.agent_type = options.agent_type or await find_own_quota(client, options.agent)
             result = await client.allocator.allocate(request)
-        if result.rejected.code == "NO_CAPACITY":
-            from raftalloc.client.model.results import Refusal
-
-            refusal = await name_holders(client, Refusal.of(result.rejected))
-            result.rejected.message = refusal.message
         queued = queued_part(result)
         if follow and queued is not None:
             if not connection.as_json:
@@ -123,7 +118,7 @@ def rejection_error(rejection: types_pb2.Rejection) -> Rejected:
     """Convert a `Rejection` message to an exception."""
     return Rejected(
         rejection.code,
-        rejection.message or rejection.code,
+        describe_reason(rejection) or rejection.code,
         field=rejection.field,
         remedy=rejection.remedy,
         numbers=rejection.numbers,
@@ -219,6 +214,6 @@ def _print_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
     output.print_line(
         f"{count}request {queued.request_id} queued at position {queued.position},"
         f" until {output.format_time(queued.deadline_ms)}",
-        note=queued.why.message,
+        note=describe_reason(queued.why),
         error=error,
     )

@@ -1,0 +1,8 @@
+"""The allocation labels that both client and server read."""
+
+from __future__ import annotations
+
+from typing import Final
+
+PROJECT_LABEL: Final = "mcp.project"
+"""The directory that a coding agent works in, which its ID does not show."""

@@ -1,0 +1,113 @@
+"""Find the agents that hold the most of a resource, in one vectorized scan."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.access.scope import Scope
+from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.gpu_models import requested_kind
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.fleet.matrix import exact_sum
+from raftalloc.core.state.root import State
+
+HOLDERS_MAX: Final = 3
+_AMOUNT_MAX: Final = (1 << 63) - 1
+
+
+class Shortage(NamedTuple):
+    """A kind that is short in the fleet, in a quota's subtree, or for one agent of that quota."""
+
+    kind: str
+    quota: str = ""
+    agent_id: str = ""
+
+
+class Holder(NamedTuple):
+    """One agent's total. It is unbounded if an allocation has neither a lease nor an end."""
+
+    agent_id: str
+    amount: int
+    allocations: int
+    oldest_row: int
+    is_unbounded: bool
+
+
+def find_shortage(command: Allocate, rejection: Rejection) -> Shortage | None:
+    """Return the shortage behind a rejection, or None if a release would not help."""
+    if rejection.code not in (rejections.NO_CAPACITY, rejections.QUOTA_EXCEEDED):
+        return None
+    kinds = (name.partition(".")[2] for name, _ in rejection.numbers if name.startswith("asked."))
+    kind = requested_kind(next(kinds, command.demand[0][0]))
+    if rejection.code == rejections.NO_CAPACITY:
+        return Shortage(kind)
+    is_per_agent = rejection.field.startswith("agent_id")
+    return Shortage(kind, rejection.subject, command.agent_id if is_per_agent else "")
+
+
+def scan_cost(state: State) -> int:
+    """Estimate the work of `largest_holders`, in microseconds."""
+    return 200 + state.allocations.table.high_water // 20 + len(state.quotas.names)
+
+
+def largest_holders(
+    state: State, shortage: Shortage, requester: str, view: TenantView | None
+) -> list[Holder]:
+    """Return the largest visible holders, and then the agent `requester` if it holds less."""
+    work.spend(scan_cost(state))
+    rows, amounts = _holdings(state, shortage, view)
+    if not len(rows):
+        return []
+    agents = state.allocations.table.columns["agent"][rows]
+    totals = np.zeros(int(agents.max()) + 1, np.int64)
+    # The cap keeps the sums from overflowing.
+    np.add.at(totals, agents, np.minimum(amounts, _AMOUNT_MAX // len(rows)))
+    chosen: list[int] = []
+    while len(chosen) < HOLDERS_MAX and totals[largest := int(totals.argmax())]:
+        chosen.append(largest)
+        totals[largest] = 0
+    own = state.strings.find(requester)
+    if 0 <= own < len(totals) and totals[own]:
+        chosen.append(own)
+    masks = (agents == agent for agent in chosen)
+    return [_summarize(state, rows[mask], amounts[mask]) for mask in masks]
+
+
+def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:
+    """Return the rows of the visible allocations that add to a shortage, and their amounts."""
+    table = state.allocations.table
+    columns = table.columns
+    used = slice(table.high_water)
+    kind = state.kinds.column(shortage.kind)
+    amounts = np.zeros(table.high_water, np.int64)
+    # Free rows and unused positions have the amount 0.
+    for position in range(int(columns["kind_count"][used].max(initial=0))):
+        amounts += columns["amounts"][used, position] * (columns["kinds"][used, position] == kind)
+    mask = amounts > 0
+    if shortage.quota:
+        subtree = map(state.quotas.row, Scope((shortage.quota,)).quota_names(state))
+        mask &= np.isin(columns["quota"][used], list(subtree))
+    if shortage.agent_id:
+        mask &= columns["agent"][used] == state.strings.find(shortage.agent_id)
+    if view is not None:
+        mask &= view.allocation_mask(used)
+    rows = np.flatnonzero(mask)
+    return rows, amounts[rows]
+
+
+def _summarize(state: State, rows: Column, amounts: Column) -> Holder:
+    columns = state.allocations.table.columns
+    oldest = rows.item(columns["id"][rows].argmin())
+    return Holder(
+        agent_id=state.strings.text(state.allocations.get(oldest, "agent")),
+        amount=min(exact_sum(amounts), _AMOUNT_MAX),
+        allocations=len(rows),
+        oldest_row=oldest,
+        is_unbounded=not (columns["lease_ttl_ms"][rows] | columns["ends_ms"][rows]).all(),
+    )

@@ -1,0 +1,174 @@
+"""Name the largest holders in the reply to a request that cannot start.
+
+Finding them scans the allocation table, so a token bucket limits the scans to a small part of the
+leader's time. Beyond it, a reply repeats the caller's last result, and is marked as stale.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.api.labels import PROJECT_LABEL
+from raftalloc.api.v1 import types_pb2
+from raftalloc.core import work
+from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.model.access import VIEW
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.gpu_models import requested_kind
+from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from raftalloc.core.query.holders import Shortage, find_shortage, largest_holders, scan_cost
+from raftalloc.core.state.allocations.indexes import decode_labels
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1.allocator_pb2 import AllocateResponse, ApplyResponse, ExplainResponse
+    from raftalloc.core.access.scope import Scope
+    from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
+    from raftalloc.server.convert.batch_request import ParsedBatch
+    from raftalloc.server.rpc import Call
+    from raftalloc.service.leader.proposer import ProposalResult
+
+CREDIT_PER_MS: Final = 10
+"""Microseconds of scanning per millisecond: 1% of the time."""
+CREDIT_MAX: Final = 50_000
+RECENT_MS: Final = 1_000
+"""A younger result is refreshed only from the upper half of the credit, so a flood leaves the rest to others."""
+RESULTS_MAX: Final = 1_024
+BATCH_ROWS_MAX: Final = 256
+"""Rows of one batch that get holders, which bounds the size of its reply."""
+
+
+class _Result(NamedTuple):
+    holders: types_pb2.Holders
+    log_index: int
+    at_ms: int
+
+
+class HolderFinder:
+    """Adds holders to replies. No decision depends on its cache."""
+
+    def __init__(self) -> None:
+        self._results: OrderedDict[tuple[Shortage, Scope, str], _Result] = OrderedDict()
+        self._credit = CREDIT_MAX
+        self._credited_ms = 0
+
+    def add_to_reply(
+        self,
+        state: State,
+        reply: AllocateResponse,
+        envelope: CommandEnvelope,
+        outcome: Outcome,
+        call: Call,
+    ) -> None:
+        if outcome.rejection is None or (reason := _reason(reply)) is None:
+            return
+        command = envelope.command
+        assert isinstance(command, Allocate)
+        if shortage := find_shortage(command, outcome.rejection):
+            reason.holders.CopyFrom(self.find(state, shortage, command.agent_id, call))
+
+    def add_to_batch(
+        self,
+        state: State,
+        reply: ApplyResponse,
+        rows: ParsedBatch,
+        result: ProposalResult,
+        call: Call,
+    ) -> None:
+        others = work.counted(reply.others, 2)
+        blocked = list(islice((each for each in others if _reason(each.allocate)), BATCH_ROWS_MAX))
+        if not blocked:
+            return
+        offsets = {row: offset for offset, row in enumerate(rows.row_numbers)}
+        for other in work.counted(blocked, 20):
+            offset = offsets[other.row]
+            outcome = result.outcomes[offset]
+            self.add_to_reply(state, other.allocate, rows.envelopes[offset], outcome, call)
+
+    def find(
+        self, state: State, shortage: Shortage, requester: str, call: Call
+    ) -> types_pb2.Holders:
+        """Return the holders that the caller may view. Do not modify the result."""
+        scope = call.authority.scope_of(VIEW)
+        view = None if scope.is_cluster_wide else TenantView(state, scope, call.principal)
+        key = shortage, scope, call.principal if view else ""
+        last = self._results.get(key)
+        if last is not None and last.log_index == state.index:
+            return last.holders
+        is_recent = last is not None and state.now_ms - last.at_ms < RECENT_MS
+        if self._take_credit(state, reserve=CREDIT_MAX // 2 if is_recent else 0):
+            result = _Result(_scan(state, shortage, requester, view), state.index, state.now_ms)
+        elif last is not None:
+            result = _Result(_still_held(state, last.holders, view), state.index, last.at_ms)
+        else:
+            return types_pb2.Holders(kind=shortage.kind, stale=True)
+        self._results[key] = result
+        if len(self._results) > RESULTS_MAX:
+            self._results.popitem(last=False)
+        return result.holders
+
+    def _take_credit(self, state: State, reserve: int) -> bool:
+        earned = max(state.now_ms - self._credited_ms, 0) * CREDIT_PER_MS
+        self._credit = min(self._credit + earned, CREDIT_MAX)
+        self._credited_ms = state.now_ms
+        if self._credit <= reserve:
+            return False
+        self._credit -= scan_cost(state)
+        return True
+
+
+def add_to_explanation(
+    state: State, explanation: ExplainResponse, requester: str, view: TenantView | None
+) -> None:
+    """Add the holders of the first kind that blocks. The explanation itself costs more than a scan."""
+    blocker = next((each for each in explanation.blockers if each.kind), None)
+    if blocker is not None:
+        shortage = Shortage(
+            requested_kind(blocker.kind),
+            quota=blocker.subject if blocker.code == QUOTA_EXCEEDED else "",
+            agent_id=requester if blocker.rule == "agent" else "",
+        )
+        explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
+
+
+def _reason(reply: AllocateResponse) -> types_pb2.Rejection | None:
+    if reply.HasField("rejected"):
+        return reply.rejected
+    queued = reply.queued if reply.HasField("queued") else reply.granted.queued
+    return queued.why if queued.HasField("why") else None
+
+
+def _scan(
+    state: State, shortage: Shortage, requester: str, view: TenantView | None
+) -> types_pb2.Holders:
+    message = types_pb2.Holders(kind=shortage.kind)
+    get = state.allocations.get
+    for holder in largest_holders(state, shortage, requester, view):
+        labels_id = get(holder.oldest_row, "labels")
+        labels = decode_labels(state.strings.text(labels_id)) if labels_id else ()
+        message.agents.add(
+            agent_id=holder.agent_id,
+            amount=holder.amount,
+            allocations_count=holder.allocations,
+            unbounded=holder.is_unbounded,
+            allocation_id=get(holder.oldest_row, "id"),
+            granted_ms=get(holder.oldest_row, "granted_ms"),
+            project=dict(labels).get(PROJECT_LABEL, ""),
+        )
+    return message
+
+
+def _still_held(
+    state: State, earlier: types_pb2.Holders, view: TenantView | None
+) -> types_pb2.Holders:
+    """Drop the agents whose named allocation has ended, or has moved out of the caller's view."""
+    agents = [
+        each
+        for each in earlier.agents
+        if state.allocations.row(each.allocation_id) >= 0
+        and (view is None or view.sees_id(each.allocation_id))
+    ]
+    return types_pb2.Holders(kind=earlier.kind, agents=agents, stale=True)
