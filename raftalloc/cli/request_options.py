@@ -11,7 +11,6 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments
 from raftalloc.cli.default_agent import DEFAULT_AGENT
-from raftalloc.client.gpu_memory import request_size
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.quantities import split_gpu_size
@@ -219,7 +218,7 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
         role.constraints.extend(request.constraints)
         role.tolerations.extend(request.terms.tolerations)
     if gpu_mib:
-        request_size(request, gpu_mib)
+        request.gpu_memory_mib = gpu_mib
     return request
 
 

@@ -1,13 +1,15 @@
-"""Turn GPU memory, as a size or a constraint, into the models and shares that the cluster places.
+"""Turn GPU memory into models and shares, where the cluster cannot place it by itself.
 
-A request for a size starts as one whole card with a `gpu.memory_gb` constraint, which is safe to
-submit as it is. A label records the size. `resolve` then makes one alternative for each size of card.
+That applies to a `gpu.memory_gb` constraint, which the cluster tests for a whole node, and to a size
+before rules version 6. `for_older_rules` makes such a size one whole card with a constraint, which is safe
+to submit as it is, and records it in a label. `resolve` then makes one alternative for each size of card.
 
-The cluster tells a node's cards apart only by model, so cards of one model count as the smallest.
+The result tells a node's cards apart only by model, so cards of one model count as the smallest.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import operator
 from fractions import Fraction
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 
     Demand = AllocateRequest | ReserveRequest | Terms.GangRole
 
-SIZE_LABEL: Final = "gpu.memory_mib"
+_SIZE_LABEL: Final = "gpu.memory_mib"
 _ALTERNATIVES_MAX: Final = 4
 _VALUES_MAX: Final = 64
 _COMPARISONS: Final = {
@@ -40,44 +42,49 @@ _COMPARISONS: Final = {
 }
 
 
-def request_size(request: AllocateRequest, mib: int) -> None:
-    """Make a request for one card ask for `mib` of its memory."""
-    request.terms.labels[SIZE_LABEL] = str(mib)
+def for_older_rules(original: AllocateRequest) -> AllocateRequest:
+    """Return a copy of a request for a size that does without the field `gpu_memory_mib`."""
+    mib = original.gpu_memory_mib
+    if original.resources.get(GPU, DEVICE_UNITS) != DEVICE_UNITS:
+        problem = "cannot be combined with a share or a number of GPUs"
+        raise InvalidRequest("gpu_memory_mib", problem, "omit gpu from resources")
+    request = copy.copy(original)
+    request.gpu_memory_mib = 0
+    request.resources[GPU] = DEVICE_UNITS
+    request.terms.labels[_SIZE_LABEL] = str(mib)
     gigabytes = format_quantity("memory", mib)
     request.constraints.add(
         key=MEMORY_ATTRIBUTE, operator=Constraint.OPERATOR_GE, values=[gigabytes]
     )
+    return request
 
 
-def requested_size(request: AllocateRequest) -> int:
-    """Return the MiB of GPU memory that a request asks for, or 0."""
-    text = request.terms.labels.get(SIZE_LABEL, "")
+def _labelled_size(request: AllocateRequest) -> int:
+    """Return the MiB of GPU memory that `for_older_rules` recorded, or 0."""
+    text = request.terms.labels.get(_SIZE_LABEL, "")
     return int(text) if text.isdecimal() and len(text) < 19 else 0
 
 
-def has_size(request: AllocateRequest) -> bool:
-    return request.HasField("terms") and SIZE_LABEL in request.terms.labels
-
-
 def names_memory(demand: Demand) -> bool:
+    """Return whether a demand has a size, or a constraint on the memory of its GPUs."""
+    return has_size(demand) or constrains_memory(demand)
+
+
+def has_size(demand: Demand) -> bool:
+    return isinstance(demand, AllocateRequest) and demand.gpu_memory_mib > 0
+
+
+def constrains_memory(demand: Demand) -> bool:
     """Return whether a demand or one of its roles has GPUs and a constraint on their memory."""
     if (
         isinstance(demand, AllocateRequest)
         and demand.gang
-        and any(map(names_memory, demand.terms.roles))
+        and any(map(constrains_memory, demand.terms.roles))
     ):
         return True
     return GPU in demand.resources and any(
         each.key == MEMORY_ATTRIBUTE for each in demand.constraints
     )
-
-
-def refuse_sizes(forms: Iterable[AllocateRequest]) -> None:
-    """Raise if a form of a columnar batch has a size, whose share its rows could not report."""
-    if any(map(has_size, forms)):
-        raise InvalidRequest(
-            "resources.gpu", "cannot be a size in a columnar batch", "use allocate_many, or a share"
-        )
 
 
 def may_match(node: Node, constraints: Iterable[Constraint], pool: str = "") -> bool:
@@ -101,7 +108,7 @@ def resolve(demand: Demand, nodes: Sequence[Node]) -> None:
     terms = demand.terms
     for role in terms.roles:
         _select_cards(role, nodes, terms.pool)
-    mib = requested_size(demand)
+    mib = _labelled_size(demand)
     # Constraints apply to every alternative, but a size belongs only to the main demand.
     is_size_only = bool(mib) and len(_memory_constraints(demand)) == 1
     spares_alternatives = is_size_only and bool(terms.alternatives)
@@ -116,7 +123,7 @@ def resolve(demand: Demand, nodes: Sequence[Node]) -> None:
 
 def describe_shortage(request: AllocateRequest, nodes: Sequence[Node]) -> tuple[str, str] | None:
     """Return a message and a remedy if no card is known to have the requested size."""
-    mib = requested_size(request)
+    mib = _labelled_size(request)
     others = [each for each in request.constraints if each.key != MEMORY_ATTRIBUTE]
     matching = [node for node in nodes if may_match(node, others, request.terms.pool)]
     largest = max((size for node in matching for size in card_sizes(node)), key=float, default="")
@@ -240,7 +247,7 @@ def _skip_main_demand(request: AllocateRequest) -> None:
     request.resources.update(first.resources)
     request.gpu_models[:] = first.gpu_models
     request.constraints.remove(*_memory_constraints(request))
-    del request.terms.labels[SIZE_LABEL]
+    del request.terms.labels[_SIZE_LABEL]
 
 
 def _split_by_size(request: AllocateRequest, size: Fraction, cards: dict[str, Fraction]) -> None:

@@ -23,6 +23,7 @@ from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
+from tools.statemachine.card_memory import CardMemoryCheck
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.model_limits import check_model_limits
 from tools.statemachine.workload import Workload
@@ -59,6 +60,7 @@ class Replicas:
         self.trace = [] if trace is None else trace
         self.live, self.twin = State.genesis(), State.genesis()
         self._loops = LoopDetector()
+        self._card_memory = CardMemoryCheck()
         self._busy_entries = 0
         self._overlooks_gang = False
 
@@ -93,6 +95,7 @@ class Replicas:
         records = list(result.events)
         self.trace += [record.event for record in records]
         self._watch_gangs(rules_version, [record.event for record in records])
+        self._card_memory.observe(entry, records)
         if replay:
             machine.fold(self.twin, records, index=index, at_ms=entry.at_ms)
         else:

@@ -42,7 +42,7 @@ from raftalloc.core.model.quota_spec import (
 from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
-from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5
+from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6
 from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
@@ -86,6 +86,7 @@ class Workload:
         self.has_pauses = self.rng.happens(1 / 7)
         self.has_tenants = self.rng.happens(1 / 3)
         self._favours_models = RandomSource(seed, "gpu models").happens(1 / 4)
+        self._favours_sizes = RandomSource(seed, "gpu memory").happens(1 / 4)
         self._commands = Swarm(seed, "commands", (SPARSE, MIXED, MIXED))
         self._request_options = Swarm(seed, "request options", (MIXED, DENSE))
         self._other_options = Swarm(seed, "other options", (SPARSE, SPARSE, MIXED, MIXED, DENSE))
@@ -240,8 +241,15 @@ class Workload:
     def _has_model_quotas(self) -> bool:
         return self._favours_models and self.state.rules_version >= RULES_4
 
+    def _has_sizes(self) -> bool:
+        return self._favours_sizes and self.state.rules_version >= RULES_6
+
+    def _card_sizes(self) -> tuple[tuple[str, str], ...]:
+        return (("gpu.memory_gb", self.pick("8", "16", "8,16", "40,15.5", "16,40", "unknown")),)
+
     def _uses_gpus(self) -> bool:
-        return self.uses("gpus", 0.1) or (self._has_model_quotas() and self.rng.happens(0.7))
+        is_favoured = self._has_model_quotas() or self._has_sizes()
+        return self.uses("gpus", 0.1) or (is_favoured and self.rng.happens(0.7))
 
     def _model_amounts(self, chance: float) -> Vector:
         """Return an amount of a GPU model now and then, in the seeds that have such quotas."""
@@ -322,6 +330,9 @@ class Workload:
         lease_ttl_ms = max(100, self.period()) * self.uses("leases", 0.15)
         if gang and self.state.rules_version > 2 and not reservation_id and self.uses("roles", 0.4):
             terms, may_requeue = self._with_roles(terms, count), False
+        if self._has_sizes() and "gpu" in dict(demand) and self.rng.happens(0.7):
+            demand = tuple((dict(demand) | {"gpu": 1_000}).items())
+            terms = replace(terms, gpu_memory_mib=self.pick(3_000, 8_192, 10_240, 30_000))
         return c.Allocate(
             *self.owner(),
             demand,
@@ -522,6 +533,8 @@ class Workload:
             (*pool, ("zone", self.pick("1", "2"))),
             (("spot", ""),) * self.uses("taints", 0.04),
         )
+        if devices and self._has_sizes():
+            attributes = (*self._card_sizes(), *attributes)
         if devices and self.state.rules.stable_cards:
             attributes = (*self.pick((), (), (("gpu.indices", "1,0"),)), *attributes)
         return c.RegisterNode(node_id, False, capacity, devices, attributes, taints=taints)
@@ -553,9 +566,11 @@ class Workload:
         pool = pools.SetPool(self.pick(*POOLS), ANY_VERSION, self.pick(0, c.WORST_FIT), tenants)
         if pool.name == "fixed":
             return pool
+        if self._has_sizes():
+            pool = replace(pool, devices=("A", "B"), attributes=self._card_sizes())
         return replace(
             pool,
-            capacity=self.cores(2, 4),
+            capacity=self.cores(2, 4) + (("gpu", 2_000),) * bool(pool.devices),
             min_nodes=self.pick(0, 1),
             max_nodes=2,
             cooldown_ms=self.period(),

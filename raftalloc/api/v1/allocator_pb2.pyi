@@ -169,6 +169,7 @@ class AllocateRequest(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     GPU_MODELS_FIELD_NUMBER: _builtins.int
+    GPU_MEMORY_MIB_FIELD_NUMBER: _builtins.int
     CONSTRAINTS_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     GANG_FIELD_NUMBER: _builtins.int
@@ -193,6 +194,11 @@ class AllocateRequest(_message.Message):
     workflow_id: _builtins.str
     priority: _types_pb2.Priority.ValueType
     """The priority class. Defaults to MEDIUM."""
+    gpu_memory_mib: _builtins.int
+    """The memory that each member needs on one GPU, in MiB. The member gets, and is charged for, the
+    share of its card that holds this much. Omit `gpu` from `resources`, or set it to 1000. It does
+    not apply to `terms.alternatives` or `terms.roles`. Requires rules version 6.
+    """
     count: _builtins.int
     """The number of identical allocations (members), at most 10,000. Defaults to 1. Members can start
     independently unless `gang` is set.
@@ -259,6 +265,7 @@ class AllocateRequest(_message.Message):
         priority: _types_pb2.Priority.ValueType = ...,
         resources: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         gpu_models: _abc.Iterable[_builtins.str] | None = ...,
+        gpu_memory_mib: _builtins.int = ...,
         constraints: _abc.Iterable[_types_pb2.Constraint] | None = ...,
         count: _builtins.int = ...,
         gang: _builtins.bool = ...,
@@ -277,7 +284,7 @@ class AllocateRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "idempotency", b"idempotency", "terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "columns", b"columns", "constraints", b"constraints", "count", b"count", "duration_ms", b"duration_ms", "gang", b"gang", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "lease_ttl_ms", b"lease_ttl_ms", "non_preemptible", b"non_preemptible", "on_preempt", b"on_preempt", "policy", b"policy", "priority", b"priority", "renews_wait", b"renews_wait", "reservation", b"reservation", "reservation_id", b"reservation_id", "resources", b"resources", "terms", b"terms", "wait_ms", b"wait_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "columns", b"columns", "constraints", b"constraints", "count", b"count", "duration_ms", b"duration_ms", "gang", b"gang", "gpu_memory_mib", b"gpu_memory_mib", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "lease_ttl_ms", b"lease_ttl_ms", "non_preemptible", b"non_preemptible", "on_preempt", b"on_preempt", "policy", b"policy", "priority", b"priority", "renews_wait", b"renews_wait", "reservation", b"reservation", "reservation_id", b"reservation_id", "resources", b"resources", "terms", b"terms", "wait_ms", b"wait_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.client.gpu_memory import may_match, requested_size
+from raftalloc.client.gpu_memory import may_match
 from raftalloc.client.model.results import Refusal
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import RaftallocError
@@ -76,7 +76,7 @@ async def name_deadlock(
     `tokens` names the caller's allocations, which are the enclosing ones by default.
     """
     is_shortage = refusal.code in ("NO_CAPACITY", "QUOTA_EXCEEDED")
-    has_alternatives = request.terms.alternatives or requested_size(request)
+    has_alternatives = request.terms.alternatives or request.gpu_memory_mib
     if not is_shortage or has_alternatives or not (tokens := tokens or enclosing_tokens()):
         return None
     with suppress(RaftallocError, TimeoutError):  # The plain rejection is still right.

@@ -13,7 +13,6 @@ from typing import Final, TypeVar
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
-from raftalloc.client.gpu_memory import request_size
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, format_quantity
@@ -213,7 +212,7 @@ class ResourceRequest:
             idempotency=types_pb2.Idempotency(key=key) if key else None,
         )
         if gpu_mib:
-            request_size(message, gpu_mib)
+            message.gpu_memory_mib = gpu_mib
         return message
 
 

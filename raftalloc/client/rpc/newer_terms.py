@@ -14,7 +14,6 @@ from typing import Final
 
 from raftalloc.api.v1.admin_pb2 import StatusRequest, StatusResponse
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ApplyRequest
-from raftalloc.client.gpu_memory import refuse_sizes
 from raftalloc.client.rpc.retry import Caller, check_timeout
 from raftalloc.errors import Rejected, Unavailable
 
@@ -57,9 +56,9 @@ class TermsCheck:
         timeout: float | None,
         resolve: Callable[[AllocateRequest, float | None], Awaitable[AllocateRequest]],
     ) -> AsyncIterator[AllocateRequest]:
-        """Check the requests that have terms, and pass them through `resolve`."""
+        """Check the requests that have terms or GPU memory, and pass them through `resolve`."""
         async for request in requests:
-            if request.HasField("terms"):
+            if request.HasField("terms") or request.gpu_memory_mib:
                 await self.check([request], timeout)
                 yield await resolve(request, timeout)
             else:
@@ -69,7 +68,6 @@ class TermsCheck:
         self, batches: AsyncIterable[ApplyRequest], timeout: float | None
     ) -> AsyncIterator[ApplyRequest]:
         async for batch in batches:
-            refuse_sizes(batch.forms)
             await self.check(batch.forms, timeout)
             yield batch
 

@@ -11,7 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
-from raftalloc.client.gpu_memory import has_size, names_memory, refuse_sizes
+from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.idempotency import empty_idempotencies
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.receipts import Receipt
@@ -73,7 +73,7 @@ class AllocatorService(generated.AllocatorService):
         if request.HasField("terms"):
             await self._terms.check([request], timeout)
         sent = request
-        if request.constraints or request.gang:
+        if request.gpu_memory_mib or request.constraints or request.gang:
             sent = await self._gpu_nodes.resolve(request, timeout)
         if _receipt is not None:
             _receipt.request = sent
@@ -133,12 +133,12 @@ class AllocatorService(generated.AllocatorService):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
-        if any(map(has_size, packed.forms)):
+        if any(each.gpu_memory_mib for each in packed.forms):
             resolve = self._gpu_nodes.resolve_size
             forms = await asyncio.gather(*(resolve(each, timeout) for each in packed.forms))
             for form, resolved in zip(packed.forms, forms, strict=True):
                 form.CopyFrom(resolved)
-        response = await self._apply(packed, timeout)
+        response = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.AllocateResponse | RaftallocError]",
             unpack(packed, response, "the cluster"),
@@ -170,12 +170,6 @@ class AllocatorService(generated.AllocatorService):
 
         Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
         """
-        refuse_sizes(request.forms)
-        return await self._apply(request, timeout)
-
-    async def _apply(
-        self, request: allocator_pb2.ApplyRequest, timeout: float | None
-    ) -> allocator_pb2.ApplyResponse:
         await self._terms.check(request.forms, timeout)
         return await self._caller.write(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout

@@ -57,7 +57,8 @@ from raftalloc.core.scheduler.feasibility import (
 )
 from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.model_choices import split_by_model
-from raftalloc.core.scheduler.reservations.draws import named_draws, sharing
+from raftalloc.core.scheduler.reservations.draws import named_draws, sharing, sized_draws
+from raftalloc.core.scheduler.size_options import first_option
 from raftalloc.core.state.queue import buckets, pending
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
 from raftalloc.core.state.reservations.access import (
@@ -80,7 +81,7 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
         state, all_demands(command.demand, terms)
     ):
         terms = replace(terms, constrains_providers=True)
-    return Queued(
+    queued = Queued(
         request_id=state.next_id,
         count=command.count,
         gang=command.gang and command.count > 1,
@@ -103,6 +104,18 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
         tenant=tenant_of(state, origin.principal, command.agent_type),
         renews_wait=command.renews_wait,
     )
+    return _with_first_share(state, queued) if terms.gpu_memory_mib else queued
+
+
+def _with_first_share(state: State, queued: Queued) -> Queued:
+    """Give a request for GPU memory the share by which it is listed and ranked while it waits.
+
+    That share is final if placement does not choose among the fleet's cards.
+    """
+    if queued.reservation_id:
+        return sized_draws.fix_share(state, queued)
+    first = first_option(state, queued, or_larger=True)
+    return first if queued.terms.unplaced else replace(queued, demand=first.demand)
 
 
 def allocate(
@@ -220,7 +233,7 @@ def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | No
     Return the blocker, or None if placement must run. It always must when reservations, planned
     starts or budgets make the duration matter.
     """
-    if not state.queue.requests:
+    if not state.queue.requests or queued.terms.has_open_share:
         return None
     if state.has_plans or state.reservations.any_upcoming() or state.has_budgets:
         return None

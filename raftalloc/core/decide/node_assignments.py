@@ -231,10 +231,11 @@ def _fit(
             (device, min(gpu, DEVICE_UNITS)) for device in state.allocations.devices(row)
         )
     elif gpu:
-        models = state.fleet.model_mask(load_saved_request(state, row).gpu_models)[node]
+        saved = load_saved_request(state, row)
+        models = state.fleet.model_mask(saved.gpu_models, saved.terms.card_range)[node]
         if state.kinds.models and not models.any():
             # Quotas may have narrowed the saved models, but the other scheduler has the last word.
-            models = state.fleet.model_mask(())[node]
+            models = state.fleet.model_mask((), saved.terms.card_range)[node]
         devices = choose_devices(device_free, models, gpu) or ()
     for kind, amount in demand:
         # GPU units that are free in total are of no use unless suitable devices were found.

@@ -603,6 +603,7 @@ def _drop_timelines(state: State, rows: Iterable[int]) -> None:
 
 def _drop_feasibility(state: State) -> None:
     state.caches.member_counts.clear()
+    state.caches.card_sizes.clear()
     state.caches.node_templates = None
     state.caches.unplannable.clear()
 

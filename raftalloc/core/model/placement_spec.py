@@ -11,7 +11,7 @@ reorder them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.core.model.quantities import Vector
@@ -145,6 +145,10 @@ class PlacementSpec:
         providers: The providers that must supply the kinds which they offer.
         constrains_providers: Whether the request's constraints select providers instead of nodes. The
             state machine sets it for a request without node resources.
+        gpu_memory_mib: The memory that the primary demand needs on one card, or 0. Until `card_range` is
+            set, the demand's GPU amount is only an estimate. See `scheduler.size_options`.
+        card_range: The least and most MiB of an acceptable card, or empty for any card. The state machine
+            sets it when it converts `gpu_memory_mib` to a share.
     """
 
     pool: str = ""
@@ -167,6 +171,22 @@ class PlacementSpec:
     subpriority: int = 0
     providers: tuple[str, ...] = ()
     constrains_providers: bool = False
+    gpu_memory_mib: int = 0
+    card_range: tuple[int, ...] = ()
+
+    def without_size(self) -> PlacementSpec:
+        """Return the spec for an alternative or a further role, to which GPU memory does not apply."""
+        return replace(self, gpu_memory_mib=0, card_range=()) if self.gpu_memory_mib else self
+
+    @property
+    def has_open_share(self) -> bool:
+        """Whether the GPU amount still depends on the card."""
+        return self.gpu_memory_mib > 0 and not self.card_range
+
+    @property
+    def has_options(self) -> bool:
+        """Whether a grant's amounts may differ from the primary demand."""
+        return bool(self.alternatives) or self.has_open_share
 
     @property
     def has_topology_rules(self) -> bool:
@@ -181,7 +201,7 @@ class PlacementSpec:
     @property
     def is_simple(self) -> bool:
         """Whether only capacity or quota for a single demand can block the request."""
-        return not (self.spread or self.affinity or self.alternatives or self.roles)
+        return not (self.spread or self.affinity or self.has_options or self.roles)
 
 
 NO_PLACEMENT_SPEC: Final = PlacementSpec()

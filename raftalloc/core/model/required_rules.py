@@ -35,7 +35,7 @@ from raftalloc.core.model.constraints import needs_rules_2
 from raftalloc.core.model.custom_kinds import is_cache_subtype, is_custom_kind
 from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.periods import is_billed_kind
-from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5
+from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5, RULES_6
 
 ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     RULES_1: (
@@ -115,6 +115,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         commands.ApplyQuotas: ("nodes.allowance.default_duration_ms", "nodes.allowance.max_duration_ms"),
         commands.Drain: ("start_ms", "duration_ms"),
     },
+    RULES_6: {Allocate: ("terms.gpu_memory_mib", "terms.card_range")},
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 

@@ -98,7 +98,7 @@ def filter_key(state: State, demand: Demand) -> Hashable:
     """Return everything about a demand that its filter depends on."""
     pool = demand.spec.pool
     return (
-        demand.models,
+        demand.cards,
         demand.constraints,
         demand.spec.tolerations,
         demand.admitted,
@@ -150,8 +150,8 @@ def _find_exclusions(state: State, demand: Demand) -> Column:
     """Return a bit mask per row of the GPU devices, or provider kinds, that the demand cannot use."""
     fleet = state.fleet
     excluded = np.zeros(len(fleet.is_node), np.int64)
-    if demand.models:
-        for device, matches in enumerate(fleet.model_mask(demand.models).T):
+    if any(demand.cards):
+        for device, matches in enumerate(fleet.model_mask(*demand.cards).T):
             excluded[~matches] |= bit(device)
     if not fleet.providers():
         return excluded

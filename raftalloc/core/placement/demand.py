@@ -58,6 +58,11 @@ class Demand:
     node_limits: tuple[tuple[int, int], ...] = ()
 
     @cached_property
+    def cards(self) -> tuple[tuple[str, ...], tuple[int, ...]]:
+        """The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
+        return self.models, self.spec.card_range
+
+    @cached_property
     def limit_by_node(self) -> dict[int, int]:
         return dict(self.node_limits)
 

@@ -75,7 +75,7 @@ def _usage_filters(
     for column, amount in demand.node_parts:
         yield f"capacity.{state.kinds.names[column]}", capacity.free[:, column] >= amount
     if demand.gpu:
-        models = state.fleet.model_mask(demand.models)
+        models = state.fleet.model_mask(*demand.cards)
         yield "device", fits_devices(capacity.device_free, models, demand.gpu)
     if demand.spec.has_topology_rules:
         yield from topology_filters(state, capacity, demand, eligible_nodes(state, demand))
@@ -134,7 +134,7 @@ def members_when_empty(state: State, demand: Demand, rows: Column) -> Column:
     for column, amount in demand.node_parts:
         members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
     if demand.gpu:
-        devices = fleet.model_mask(demand.models)[rows].sum(axis=1)
+        devices = fleet.model_mask(*demand.cards)[rows].sum(axis=1)
         if demand.gpu < DEVICE_UNITS:  # A fraction cannot span two devices.
             members = np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
         else:

@@ -176,7 +176,7 @@ class FragmentationModel:
 
     def cache_entry(self, demand: Demand) -> _DemandCache:
         """Return the cache entry for a demand, creating it if necessary."""
-        key = (demand.node_parts, demand.gpu, demand.models)
+        key = (demand.node_parts, demand.gpu, demand.cards)
         cached = self.cache.get(key)
         if cached is None:
             rows = len(self.current)
@@ -231,7 +231,7 @@ def fragmentation_delta(
     if memo is None or placed is None:  # Not a gang, or its first member.
         return _compute_delta(state, capacity, demand, rows)
     # While a gang is placed, a row changes only when it receives a member.
-    key = (demand.node_parts, demand.gpu, demand.models)
+    key = (demand.node_parts, demand.gpu, demand.cards)
     if key not in memo:  # No member count equals -1, so all rows start stale.
         memo[key] = np.full((3, len(placed)), -1, np.int64)
     delta, level, placed_when_computed = memo[key]
@@ -301,7 +301,7 @@ def least_fragmenting_device(
     `device_free` is what each device keeps free for the member's whole duration. Ties go to the
     fullest device, then the lowest number.
     """
-    models = state.fleet.model_mask(demand.models)[row]
+    models = state.fleet.model_mask(*demand.cards)[row]
     matching = np.flatnonzero(models).tolist()
     candidates: list[int] = [device for device in matching if device_free[device] >= demand.gpu]
     if not candidates:
@@ -363,7 +363,7 @@ def _measure_after(
     zeros = np.zeros(len(rows), np.int64)
     if not demand.gpu:
         return model.measure(free, devices), zeros
-    models = np.ascontiguousarray(state.fleet.model_mask(demand.models).take(rows, axis=0).T)
+    models = np.ascontiguousarray(state.fleet.model_mask(*demand.cards).take(rows, axis=0).T)
     if demand.gpu < DEVICE_UNITS:
         return _measure_after_fraction(model, free, devices, models, demand.gpu)
     # Whole GPUs: take the first matching devices that are entirely free.

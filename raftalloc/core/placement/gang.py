@@ -210,7 +210,7 @@ def members_per_node(state: State, capacity: FreeCapacity, demand: Demand, rows:
     for column, amount in demand.node_parts:
         counts = np.minimum(counts, np.maximum(capacity.free[rows, column], 0) // amount)
     if demand.gpu:
-        models = state.fleet.model_mask(demand.models)[rows]
+        models = state.fleet.model_mask(*demand.cards)[rows]
         free = np.where(models, np.maximum(capacity.device_free[rows], 0), 0)
         if demand.gpu < DEVICE_UNITS:
             counts = np.minimum(counts, (free // demand.gpu).sum(axis=1))

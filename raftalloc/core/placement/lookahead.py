@@ -127,7 +127,7 @@ def _find_gpu_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> 
     work.spend(30 + size // 50)
     units = min(demand.gpu, DEVICE_UNITS)
     width = fleet.device_free.shape[1]
-    is_usable = (capacity.device_free >= units) & fleet.model_mask(demand.models)
+    is_usable = (capacity.device_free >= units) & fleet.model_mask(*demand.cards)
     rows = arrays.rows[:size]
     free = arrays.device_free[:size]
     if capacity.device_free is not fleet.device_free:
@@ -216,7 +216,7 @@ def fit_for_duration(
     if demand.gpu < DEVICE_UNITS and demand.is_fragmentation_aware:
         device = least_fragmenting_device(state, capacity, row, demand, device_free)
         return ((device, demand.gpu),) if device >= 0 else None
-    return choose_devices(device_free, state.fleet.model_mask(demand.models)[row], demand.gpu)
+    return choose_devices(device_free, state.fleet.model_mask(*demand.cards)[row], demand.gpu)
 
 
 def _fits_without_gpus(

@@ -9,13 +9,14 @@ A dedicated pool is open only to the demands that list it in `admitted`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Final
 
 import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.model.card_memory import read_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import ReservationMade
@@ -23,6 +24,7 @@ from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import chosen_providers
+from raftalloc.core.state.fleet.inventory import Fleet
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
 
@@ -67,6 +69,13 @@ def template_attributes(pool: PoolSet) -> dict[str, str]:
     return {**dict(pool.attributes), POOL_ATTRIBUTE: pool.name}
 
 
+def template_cards(fleet: Fleet, pool: PoolSet, models: tuple[str, ...]) -> list[int]:
+    """Return the MiB of each GPU of an acceptable model on a pool's new nodes, or 0 if unknown."""
+    sizes = read_sizes(dict(pool.attributes), len(pool.devices))
+    cards = zip(pool.devices, sizes, strict=True)
+    return [size for model, size in cards if fleet.is_model_among(model, models)]
+
+
 class NodeTemplates:
     """The templates of all elastic pools, oldest first, as arrays of shape `(pools,)`.
 
@@ -103,7 +112,7 @@ class NodeTemplates:
             self.orders_max[index] = max(growth + ordered_count, 0)
         self._is_shared = np.array([not pool.dedicated_to for pool in self.pools], np.bool_)
         self._matching: dict[tuple[tuple[Constraint, ...], str, tuple[str, ...]], Mask] = {}
-        self._devices: dict[tuple[str, ...], Column] = {}
+        self._devices: dict[Hashable, Column] = {}
 
     def matching(self, demand: Demand) -> Mask:
         """Select the pools whose new nodes would be eligible, whatever their size."""
@@ -139,22 +148,23 @@ class NodeTemplates:
             members = np.minimum(members, self.capacity[column] // amount)
         if not demand.gpu:
             return members
-        devices = self._count_devices(demand.models)
+        devices = self._count_devices(*demand.cards)
         if demand.gpu < DEVICE_UNITS:
             return np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
         return np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))
 
-    def _count_devices(self, models: tuple[str, ...]) -> Column:
-        """Count the GPUs of acceptable models in each template."""
-        if models not in self._devices:
+    def _count_devices(self, models: tuple[str, ...], card_range: tuple[int, ...]) -> Column:
+        """Count the GPUs of acceptable models and sizes in each template."""
+        key = models, card_range
+        if key not in self._devices:
             if len(self._devices) >= CACHE_MAX:
                 self._devices.clear()
             counts = [
-                sum(self._fleet.is_model_among(model, models) for model in pool.devices)
+                sum(suits(size, card_range) for size in template_cards(self._fleet, pool, models))
                 for pool in work.counted(self.pools, 10)
             ]
-            self._devices[models] = np.array(counts, np.int64)
-        return self._devices[models]
+            self._devices[key] = np.array(counts, np.int64)
+        return self._devices[key]
 
 
 def node_templates(state: State) -> NodeTemplates:

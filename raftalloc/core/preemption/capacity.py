@@ -278,7 +278,7 @@ class CapacityTrial:
         free = self.free.free
         counts = [(kind, free.item(node, kind) // amount) for kind, amount in demand.node_parts]
         if demand.gpu:
-            models = self._state.fleet.model_mask(demand.models)[node]
+            models = self._state.fleet.model_mask(*demand.cards)[node]
             units, devices_per_member = split_gpu(demand.gpu)
             device_free = self.free.device_free[node][models].tolist()
             shares = sum(max(0, free_units) // units for free_units in device_free)

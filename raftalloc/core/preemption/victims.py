@@ -155,7 +155,7 @@ class VictimSearch:
             for device in self._state.allocations.devices(row):
                 free[device] += self._state.allocations.get(row, "device_amount")
         if self._demand.gpu:
-            models = self._state.fleet.model_mask(self._demand.models)[node]
+            models = self._state.fleet.model_mask(*self._demand.cards)[node]
             devices = choose_devices(free, models, self._demand.gpu)
             assert devices is not None, "the selected victims do not free enough devices"
         return VictimSet(node, cost, victims, devices or ())
@@ -196,7 +196,7 @@ class _Candidates:
         self._gpu = demand.gpu
         self._units = np.zeros((*rows.shape, 0), np.int64)
         if demand.gpu:
-            self._models = state.fleet.model_mask(demand.models)[node_rows]
+            self._models = state.fleet.model_mask(*demand.cards)[node_rows]
             self._device_free = capacity.device_free[node_rows]
             numbers = np.arange(self._device_free.shape[1])
             # The `devices` column is a bit mask of GPU numbers.

@@ -89,7 +89,7 @@ def find_blocker_sets(
     """
     if state.recovery.paused_index:
         return BlockerSets((), ())
-    if not queued.terms.alternatives or queued.reservation_id or allowed_nodes is not None:
+    if not queued.terms.has_options or queued.reservation_id or allowed_nodes is not None:
         return _analyze_option(state, queued, allowed_nodes)
     analyses = []
     for number, option, demand in request_options(state, queued):
@@ -388,7 +388,7 @@ def _node_shortfall(
 ) -> Column:
     """Return a kind's shortfall as `(nodes,)`. GPUs count only on matching devices."""
     if column == state.kinds.column(GPU):
-        models = state.fleet.model_mask(demand.models)[nodes]
+        models = state.fleet.model_mask(*demand.cards)[nodes]
         return device_shortfall(capacity.device_free[nodes], models, demand.gpu)
     missing: Column = np.maximum(dict(demand.node_parts)[column] - capacity.free[nodes, column], 0)
     return missing

@@ -47,12 +47,18 @@ def compare_nodes(
 
     `allowed_nodes` is an optional `(rows,)` mask that restricts the candidates.
     """
-    demand = next(
-        (demand for number, _, demand in request_options(state, request) if number == alternative),
-        None,
-    )
-    if not isinstance(demand, Demand):
-        return ()
+    # A request for GPU memory has an option for each size of card. A node counts with its first.
+    found: dict[str, Candidate] = {}
+    for number, _, demand in request_options(state, request):
+        if number == alternative and isinstance(demand, Demand):
+            for candidate in _score(state, demand, node_ids, allowed_nodes):
+                found.setdefault(candidate.node_id, candidate)
+    return tuple(found[node_id] for node_id in node_ids if node_id in found)
+
+
+def _score(
+    state: State, demand: Demand, node_ids: tuple[str, ...], allowed_nodes: Mask | None
+) -> tuple[Candidate, ...]:
     capacity = FreeCapacity(state)
     mask = feasible_nodes(state, capacity, demand)
     rows = (mask if allowed_nodes is None else mask & allowed_nodes).nonzero()[0]

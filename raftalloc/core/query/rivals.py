@@ -50,7 +50,8 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
     if not (changes or is_only_held):
         return analysis
     number = changes[0].alternative if changes else 0
-    _, option, demand = list(feasibility.request_options(state, queued))[number]
+    options = feasibility.request_options(state, queued)
+    _, option, demand = next(each for each in options if each[0] == number)
     found = []
     if state.queue.requests and isinstance(demand, Demand):
         rivals = _Contest(state, option, demand, changes).find_rivals()
@@ -283,7 +284,7 @@ class _Contest:
             longest = self._queued.duration_ms or np.iinfo(np.int64).max
             found &= buckets.shortest_ms[self._slots] >= longest
         subjects = dict.fromkeys(each.subject for each in self._changes)
-        is_one_supplier = len(subjects) == 1 and self._fleet_changes and not self._demand.models
+        is_one_supplier = len(subjects) == 1 and self._fleet_changes and not any(self._demand.cards)
         if self._members > 1 or not is_one_supplier or self._demand.provider_parts:
             found &= buckets.family[self._slots] == buckets.family[own]
         for column, amount in self._demand.parts:

@@ -24,6 +24,7 @@ from raftalloc.core.scheduler.feasibility import (
     role_request,
 )
 from raftalloc.core.scheduler.requeue import build_requeue_spec
+from raftalloc.core.scheduler.size_options import as_placed
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTAS_MAX
 from raftalloc.core.state.root import State
@@ -87,15 +88,11 @@ def build_grant(
     is_imposed = bool(end_ms and not queued.duration_ms and (is_shared_draw or placement.end_ms))
     # A lease expires unless it is renewed, and at the latest when the run ends.
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
-    role = role_request(queued, placement.role)
+    role = as_placed(role_request(queued, placement.role), placement)
     if expires_ms and end_ms:
         expires_ms = min(expires_ms, end_ms)
     demand = role.demand
     models = role.gpu_models
-    if placement.alternative:  # 0 is the primary demand.
-        chosen = queued.terms.alternatives[placement.alternative - 1]
-        demand = chosen.demand
-        models = chosen.gpu_models
     if queued.terms.unplaced:  # Without cards, it counts against the models that are saved.
         models = placement.models or models
     # Migration and preemption need these later. The event stores them as `wish`, and stores what is

@@ -18,6 +18,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.placement.card_sizes import matching_sizes
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, matching_nodes, max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity
@@ -53,7 +54,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 
         pool            the requested pool has no nodes and cannot add any
         tolerations     taints exclude every node that matches the constraints
-        resources.KIND  the largest node or provider is too small
+        resources.KIND  the largest node or provider is too small, or the largest card for GPU memory
         constraints     the nodes that are large enough fail the constraints
         provider        the providers that the request chose are too small, or there are none
         gpu_models      no node has enough matching devices
@@ -96,11 +97,16 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
     if possible:
         gang = (("members", members), ("members_possible", min(possible, NUMBER_MAX)))
         return Rejection(rejections.UNSATISFIABLE, "count", "", gang)
+    if demand.gpu and (mib := demand.spec.gpu_memory_mib):
+        largest = max(matching_sizes(state, demand), default=-1)
+        if 0 <= largest < mib:
+            numbers = (("size.memory", mib), ("card.memory", largest))
+            return Rejection(rejections.UNSATISFIABLE, "resources.gpu", "gpu", numbers)
     if demand.gpu:
         # The free units of each GPU on an idle fleet. `model_mask(())` marks every installed GPU.
         empty = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
         available = max_gpu_available(
-            empty[matching], fleet.model_mask(demand.models)[matching], demand.gpu
+            empty[matching], fleet.model_mask(*demand.cards)[matching], demand.gpu
         )
         if available < demand.gpu:
             numbers = (("asked.gpu", demand.gpu), ("largest.gpu", available))
@@ -197,10 +203,13 @@ def capacity_rejection(
         )
         return Rejection(rejections.NO_CAPACITY, f"resources.{kind}", kind, numbers + counts)
     if demand.gpu:
-        models = fleet.model_mask(demand.models).take(nodes, axis=0)
+        models = fleet.model_mask(*demand.cards).take(nodes, axis=0)
         available = max_gpu_available(fleet.device_free.take(nodes, axis=0), models, demand.gpu)
         if available < demand.gpu:
             devices = (("asked.gpu", demand.gpu), ("free_most.gpu", available))
+            if demand.spec.gpu_memory_mib and not demand.models:
+                sized = (*devices, ("size.memory", demand.spec.gpu_memory_mib), *counts)
+                return Rejection(rejections.NO_CAPACITY, "resources.gpu", "gpu", sized)
             return Rejection(rejections.NO_CAPACITY, "gpu_models", "gpu", devices + counts)
     throttled = find_throttled_node(state, demand, members, allowed_nodes)
     if throttled >= 0:

@@ -84,6 +84,7 @@ class Caches:
         member_counts: How many allocations of a demand an empty fleet could hold. Dropped when a node
             or pool changes.
         node_templates: The machines that elastic pools could order. Dropped likewise.
+        card_sizes: The sizes of the GPUs that a demand could get. Dropped likewise.
         fragmentation: The model of the placement policies that avoid stranded capacity. Rebuilt when
             its own key is outdated, or requests may match other nodes.
         timelines: Projected free capacity by fleet row. `RowCache` says what clears a row.
@@ -110,6 +111,7 @@ class Caches:
     demands: dict[Hashable, object] = field(default_factory=dict)
     member_counts: dict[Hashable, int] = field(default_factory=dict)
     node_templates: object = None
+    card_sizes: dict[Hashable, list[int]] = field(default_factory=dict)
     fragmentation: object = None
     timelines: dict[int, RowCache] = field(default_factory=dict)
     spare: SpareCapacity = field(default_factory=SpareCapacity)

@@ -259,8 +259,8 @@ def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
     command = envelope.command
     if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
         return False
-    # With alternatives or a named reservation, the grant has values that the request lacks.
-    return command.count == 1 and not (command.terms.alternatives or command.reservation)
+    # With alternatives, GPU memory or a named reservation, the grant has values that the request lacks.
+    return command.count == 1 and not (command.terms.has_options or command.reservation)
 
 
 def _has_unrequested_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:

@@ -19,6 +19,7 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import commands, node_layers
 from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.model.card_memory import CARD_MIB_MAX
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.constraints import COMPARISONS, find_contradiction, parse_decimal
 from raftalloc.core.model.node_assignments import UNCHECKED_AMOUNT_MAX
@@ -141,8 +142,12 @@ def parse_allocate(
     count = validation.int_in_range("count", request.count, 0, commands.COUNT_MAX) or 1
     agent_id = validation.required_name("agent_id", request.agent_id)
     agent_type = validation.optional_name("agent_type", request.agent_type)
-    demand, models = parse_demand(request.resources, request.gpu_models)
+    gpu_mib = request.gpu_memory_mib
+    resources = _with_one_card(request) if gpu_mib else request.resources
+    demand, models = parse_demand(resources, request.gpu_models)
     terms = _parse_terms(request, count) if request.HasField("terms") else NO_PLACEMENT_SPEC
+    if gpu_mib:
+        terms = replace(terms, gpu_memory_mib=gpu_mib)
     # A weighted mix of policies does not fit the command's `policy`, so it goes in `terms.scorers`.
     if not isinstance(default_policy, int):
         if not (request.policy or terms.scorers):
@@ -182,6 +187,15 @@ def parse_allocate(
         requeue=_parse_requeue(request, wait_ms),
         renews_wait=request.renews_wait,
     )
+
+
+def _with_one_card(request: allocator_pb2.AllocateRequest) -> Mapping[str, int]:
+    """Validate a request for GPU memory, and return its resources. One card stands for the share."""
+    validation.int_in_range("gpu_memory_mib", request.gpu_memory_mib, 0, CARD_MIB_MAX)
+    if request.resources.get(GPU, DEVICE_UNITS) != DEVICE_UNITS:
+        problem = "cannot be combined with a share or a number of GPUs"
+        raise InvalidRequest("gpu_memory_mib", problem, "omit gpu from resources")
+    return {**request.resources, GPU: DEVICE_UNITS}
 
 
 def _parse_terms(request: allocator_pb2.AllocateRequest, count: int) -> PlacementSpec:

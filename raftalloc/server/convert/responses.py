@@ -24,7 +24,7 @@ from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, READY, QueueSet
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.placement_spec import member_demands
-from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
+from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
 from raftalloc.core.model.rejections.messages import describe_unready, suggest_return
 from raftalloc.core.model.rejections.record import UnreadyNode
 from raftalloc.core.query import explain_preemption, views
@@ -259,8 +259,11 @@ def ended_member_to_proto(
 
 def _member_demand(command: Allocate, member: int) -> Vector:
     """Return the demand of a request's zero-based `member`, which in a gang depends on its role."""
+    primary = command.demand
+    if command.terms.gpu_memory_mib:  # The request does not tell which share was granted.
+        primary = tuple((kind, amount) for kind, amount in primary if kind != GPU)
     members_so_far = 0
-    for demand, count in member_demands(command.demand, command.count, command.terms.roles):
+    for demand, count in member_demands(primary, command.count, command.terms.roles):
         members_so_far += count
         if member < members_so_far:
             return demand

@@ -77,6 +77,8 @@ def test_table_has_every_term_that_was_added_since_the_first_release():
         if path.startswith("terms.")
     }
     del added["constrains_providers"]  # The state machine sets it.
+    del added["card_range"]  # Likewise.
+    del added["gpu_memory_mib"]  # It is outside `Terms`, so every release rejects it.
     del added["has_subpriority"]  # The message has field presence instead.
     assert added == RULES_BY_TERM
     assert set(RULES_BY_TERM) <= set(types_pb2.Terms.DESCRIPTOR.fields_by_name)

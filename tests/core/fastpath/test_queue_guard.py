@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.fastpath.runner import BUCKETS_PER_SETUP
+from raftalloc.core.fastpath.runner import BUCKETS_PER_SETUP, MOVING_QUEUE_MS
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Promised, Unpromised
 from raftalloc.core.model.placement_spec import PlacementSpec
@@ -186,6 +186,17 @@ def test_start_is_planned_once_fair_share_reorders_the_tenants(harness, releases
     assert not events_of(harness.apply(3, batch), Promised)
     batch = [release(held, "large"), *batch] if releases else batch
     assert events_of(harness.apply(4, batch), Promised)
+
+
+@pytest.mark.parametrize(("delay_ms", "batched"), [(1, 0), (MOVING_QUEUE_MS, 3)])
+def test_deep_queue_that_moves_skips_the_kernel(harness, delay_ms, batched):
+    harness.apply(1, [node("n1", cpu=1_000, memory=100), allocate("a", cpu=1_000)])
+    sizes = range(1, 2 * BUCKETS_PER_SETUP + 2)
+    queued = harness.apply(2, [allocate("b", cpu=size, wait_ms=9000) for size in sizes])
+    harness.apply(2, [commands.Cancel(queued.outcomes[0].subject, "b")])
+    classify_pending(harness, 2)
+    harness.apply(2 + delay_ms, [allocate("a", memory=1, priority=commands.CRITICAL)] * 3)
+    assert harness.replicas.last_batched == batched
 
 
 @pytest.mark.parametrize(("requests", "batched"), [(2, 0), (3, 3)])

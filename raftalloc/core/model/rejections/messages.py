@@ -26,6 +26,7 @@ from raftalloc.core.model.rejections.spec import (
     COMPACTED,
     COMPACTED_LIVE,
     CUSTOM_KIND,
+    GPU_MEMORY,
     NO_GPU,
     NO_MATCH,
     NO_NODE,
@@ -182,6 +183,8 @@ def _variant_key(rejection: Rejection) -> str:
     code = rejection.code
     field = rejection.field
     numbers = dict(rejection.numbers)
+    if "size.memory" in numbers:
+        return GPU_MEMORY + NO_MATCH if numbers.get("card.memory") == 0 else GPU_MEMORY
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")
     if code == UNSATISFIABLE and numbers.get(counted) == 0:
         return field + NO_MATCH

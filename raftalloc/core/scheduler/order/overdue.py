@@ -250,7 +250,7 @@ def must_wait_for_turn(
             for owner, plan in work.counted(plans.items(), 2)
             if owner < request_id and not plan.kind.is_claim and is_overdue(state, requests[owner])
         ]
-    if not earlier or pending.queued.terms.alternatives:
+    if not earlier or pending.queued.terms.has_options:
         return False
     return _reaches_planned_limit(state, earlier, compile_pending(state, pending.queued))
 
@@ -299,7 +299,7 @@ def usable_nodes(state: State, demand: Demand) -> Mask:
     for column, amount in demand.node_parts:
         usable = usable & (state.fleet.matrix.capacity[:, column] >= amount)
     if demand.gpu:
-        usable = usable & state.fleet.model_mask(demand.models).any(axis=1)
+        usable = usable & state.fleet.model_mask(*demand.cards).any(axis=1)
     return usable
 
 

@@ -73,7 +73,7 @@ class Turnover:
         is_usable = eligible_nodes(state, demand)[rows] & ~state.fleet.is_throttled[rows]
         # Require an acceptable GPU model. The amount is checked with the other kinds below.
         if demand.gpu:
-            is_usable &= state.fleet.model_mask(demand.models)[rows].any(axis=1)
+            is_usable &= state.fleet.model_mask(*demand.cards)[rows].any(axis=1)
         # The members that each node runs at once: unbounded if it is usable, then capped by each kind.
         at_once = np.where(is_usable & (self._from_ms <= until_ms), _WHOLE, 0)
         for column, amount in demand.node_parts:

@@ -62,7 +62,7 @@ def likely_run(
     fits until every earlier cutoff. A gang or a planned start may prevent that, so those get None.
     So do requests with alternatives or without node kinds, which one node's horizon does not settle.
     """
-    if queued.gang or queued.terms.alternatives or not demand.node_parts:
+    if queued.gang or queued.terms.has_options or not demand.node_parts:
         return None
     if capacity.planned_starts is not NO_PLANNED_STARTS:
         return None

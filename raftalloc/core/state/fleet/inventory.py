@@ -26,6 +26,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.encoding.fields import select_strings
+from raftalloc.core.model.card_memory import node_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
 from raftalloc.core.model.drains import DrainTried
@@ -61,6 +62,7 @@ class Fleet:
         serials: Each row's place in the order of registration. `serial` is the same as an array.
         device_held: The GPU units that are set aside but not allocated. Neither they nor `device_used`
             are part of `device_free`.
+        device_mib: The memory of each GPU, or 0 if it is unknown.
         is_node: False for providers and unused rows.
         is_elastic: Whether the autoscaler would remove a node if it were idle.
         totals: The fleet's capacity by kind column.
@@ -91,6 +93,7 @@ class Fleet:
         self.device_used = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_held = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.device_mib = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.is_node = np.zeros(rows, np.bool_)
         self.is_ready = np.zeros(rows, np.bool_)
         self.is_throttled = np.zeros(rows, np.bool_)
@@ -105,7 +108,7 @@ class Fleet:
         self._attributes: list[dict[str, str]] = []
         self._providers: list[int] = []
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
-        self._model_masks: dict[tuple[str, ...], Mask] = {}
+        self._model_masks: dict[tuple[tuple[str, ...], tuple[int, ...]], Mask] = {}
         self._eligible_masks: dict[Hashable, Mask] = {}
         self._members: dict[str, dict[int, None]] = {}  # Rows by pool name.
         self._dedicated: dict[str, None] = {}  # Names of the dedicated pools.
@@ -165,16 +168,21 @@ class Fleet:
                 return [row for pool in constraint.values for row in self.members(pool)]
         return self._rows.values()
 
-    def model_mask(self, models: tuple[str, ...]) -> Mask:
-        """Return a (rows, devices) mask of the GPUs of these models, or of any if empty."""
-        mask = self._model_masks.get(models)
+    def model_mask(self, models: tuple[str, ...], card_range: tuple[int, ...] = ()) -> Mask:
+        """Return a (rows, devices) mask of the GPUs of these models and sizes. Empty means any."""
+        mask = self._model_masks.get((models, card_range))
         if mask is None:
             if len(self._model_masks) >= _MASKS_MAX:
                 self._model_masks.clear()
-            mask = np.zeros(self.device_free.shape, np.bool_)
-            for row in self._rows.values():
-                self._update_model_mask(mask, row, models)
-            self._model_masks[models] = mask
+            if card_range:
+                least, most = card_range
+                is_in_range = (self.device_mib >= least) & (self.device_mib <= most)
+                mask = self.model_mask(models) & is_in_range
+            else:
+                mask = np.zeros(self.device_free.shape, np.bool_)
+                for row in self._rows.values():
+                    self._update_model_mask(mask, row, models, ())
+            self._model_masks[models, card_range] = mask
         return mask
 
     def eligible_mask(
@@ -425,6 +433,7 @@ class Fleet:
         self.device_free[:rows] = has_device * DEVICE_UNITS
         for row in occupied:
             self._index_taints(row)
+            self._read_card_sizes(row)
             self.models.update(self._registration(row).devices)
 
     def ensure_device_columns(self, devices: int) -> None:
@@ -481,7 +490,7 @@ class Fleet:
             new_devices *= 2
         if (new_rows, new_devices) == (old_rows, old_devices):
             return
-        for name in ("device_used", "device_held", "device_free"):
+        for name in ("device_used", "device_held", "device_free", "device_mib"):
             grown = np.zeros((new_rows, new_devices), np.int64)
             grown[:old_rows, :old_devices] = getattr(self, name)
             setattr(self, name, grown)
@@ -547,14 +556,21 @@ class Fleet:
         """Update or drop the cached masks after a row was registered or removed, and advance `version`."""
         self.version += 1
         self._index_taints(row)
+        self._read_card_sizes(row)
         self._clear_eligibility()
         self._taint_counts.clear()
         self._domains.clear()
         work.spend(2 * len(self._constraint_masks))
         for constraints, mask in self._constraint_masks.items():
             mask[row] = bool(self.ids[row]) and self._satisfies(row, constraints)
-        for models, model_mask in self._model_masks.items():
-            self._update_model_mask(model_mask, row, models)
+        for (models, card_range), model_mask in self._model_masks.items():
+            self._update_model_mask(model_mask, row, models, card_range)
+
+    def _read_card_sizes(self, row: int) -> None:
+        event = self.registered[row]
+        self.device_mib[row] = 0
+        if event and event.devices:
+            self.device_mib[row, : len(event.devices)] = node_sizes(event)
 
     def _index_taints(self, row: int) -> None:
         event = self.registered[row]
@@ -564,11 +580,14 @@ class Fleet:
             else:
                 rows.pop(row, None)
 
-    def _update_model_mask(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
+    def _update_model_mask(
+        self, mask: Mask, row: int, models: tuple[str, ...], card_range: tuple[int, ...]
+    ) -> None:
         event = self.registered[row]
         mask[row] = False
         for device, model in enumerate(event.devices if event else ()):
-            mask[row, device] = self.is_model_among(model, models)
+            is_in_range = suits(self.device_mib.item(row, device), card_range)
+            mask[row, device] = is_in_range and self.is_model_among(model, models)
 
 
 def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:

@@ -185,7 +185,7 @@ class QueueBuckets:
         self.duration_ms = np.zeros(_SLOTS_MIN, np.int64)
         # For `scheduler.pruning`. Buckets of one family differ only in amounts.
         self.family = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_families`.
-        # Set for alternative demands and for gang roles, which the `needs` arrays do not describe.
+        # Set for alternative demands, GPU memory and gang roles, which the `needs` arrays do not describe.
         self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
         self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
         # The shortest duration, and whether some request has none. Once a request has left, both are
@@ -464,7 +464,7 @@ class QueueBuckets:
         if queued.terms == NO_PLACEMENT_SPEC:  # Its text is long.
             family.remove(queued.terms)
         self.family[slot] = self._families.acquire(repr(family))
-        self.has_alternatives[slot] = bool(queued.terms.alternatives or queued.terms.roles)
+        self.has_alternatives[slot] = bool(queued.terms.has_options or queued.terms.roles)
         self.has_topology_rules[slot] = queued.terms.has_topology_rules
         self.shortest_ms[slot] = NO_DURATION
 

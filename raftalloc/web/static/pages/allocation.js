@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { duration, number, words } from "../format.js";
+import { amount, duration, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
@@ -56,6 +56,7 @@ function requestFacts({ id, index, granted_ms }) {
     ["Duration", lengthMs ? duration(lengthMs) : "until released"],
     ["Pool", terms.pool && link("fleet", { pool: terms.pool }, terms.pool)],
     ["GPU models", gpu_models.join(", ")],
+    ["GPU memory", terms.gpu_memory_mib && `${amount("memory", terms.gpu_memory_mib)} GB`],
     ["Constraints", constraints.length > 0 && constraints.map(constraint)],
   ];
 }

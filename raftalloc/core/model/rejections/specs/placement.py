@@ -15,6 +15,7 @@ from raftalloc.core.model.rejections.codes import (
 )
 from raftalloc.core.model.rejections.spec import (
     CUSTOM_KIND,
+    GPU_MEMORY,
     NO_GPU,
     NO_MATCH,
     NO_NODE,
@@ -43,6 +44,7 @@ SPECS: Final = (
                 "no node has the attribute {subject}",
                 "register nodes with this attribute or use a different one",
             ),
+            Variant(GPU_MEMORY, "no eligible GPU has {size} of memory free"),
             Variant(
                 "gpu_models",
                 (
@@ -183,6 +185,16 @@ SPECS: Final = (
                 "gpu_models",
                 "no node has enough matching GPUs: {asked} requested, at most {largest} on one node",
                 "allow more models in `gpu_models` or request fewer GPUs",
+            ),
+            Variant(
+                GPU_MEMORY,
+                "no eligible GPU is known to have {size} of memory; the largest has {card}",
+                "request less, or whole GPUs",
+            ),
+            Variant(
+                GPU_MEMORY + NO_MATCH,
+                "no eligible GPU is known to have {size} of memory",
+                "register a node with GPUs and the attribute gpu.memory_gb",
             ),
             Variant(
                 "gpu_models" + NO_MATCH,

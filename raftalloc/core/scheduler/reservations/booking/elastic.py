@@ -22,7 +22,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.lookahead import free_until
 from raftalloc.core.placement.pools import growth_left, node_templates
 from raftalloc.core.scheduler.capacity_waits.replacements import Replacement
-from raftalloc.core.scheduler.feasibility import compile_options, quota_blocker
+from raftalloc.core.scheduler.feasibility import placed_demand, quota_blocker
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.pools.nodes import template_serves
 from raftalloc.core.state.reservations.table import Reservation
@@ -48,8 +48,7 @@ def lift_imposed_end(
     # The first placement stands for all members. Its `end_ms` is 0 unless an end was imposed.
     if not (placements[0].end_ms and may_defer_bookings(state)):
         return placements, []
-    # Continue with the demand of the alternative that was placed.
-    demand = compile_options(state, queued, demand)[placements[0].alternative]
+    demand = placed_demand(state, queued, demand, placements[0])
     # The node is -1 for a member that uses only providers.
     nodes = (placement.node for placement in placements)
     node_ids = dict.fromkeys(state.fleet.ids[node] for node in nodes if node >= 0)

@@ -232,7 +232,7 @@ def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most:
         return 0
     if not demand.gpu:
         return most
-    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    models = state.fleet.model_mask(*demand.cards)[state.fleet.row(reservation.event.node_id)]
     units = [amount for device, amount in reservation.event.devices if models[int(device)]]
     # A fraction of a GPU must fit on one device. Larger requests take whole devices.
     if demand.gpu < DEVICE_UNITS:
@@ -520,7 +520,7 @@ def _choose_reserved_devices(
     """Select one member's devices. `remaining` is as in `free_device_units`."""
     if not demand.gpu:
         return ()
-    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    models = state.fleet.model_mask(*demand.cards)[state.fleet.row(reservation.event.node_id)]
     return choose_devices(free_device_units(state, reservation, remaining), models, demand.gpu)
 
 
