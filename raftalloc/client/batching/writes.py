@@ -37,6 +37,7 @@ from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
     OutcomeUnknown,
+    Overloaded,
     RaftallocError,
     Unavailable,
 )
@@ -242,10 +243,19 @@ class WriteBatcher:
                 _fail(call, error)
         else:
             for call, result in zip(calls, results, strict=True):
-                if isinstance(result, RaftallocError):
+                if isinstance(result, Overloaded):
+                    self._requeue(call)
+                elif isinstance(result, RaftallocError):
                     _fail(call, result)
                 else:
                     _succeed(call, result)
+            batch.calls = []  # Each is resolved, or waits in a lane again.
+
+    def _requeue(self, call: _Call) -> None:
+        """Send a row that was shed from a mixed batch again, in a batch of its own rank."""
+        self._caller.shed_at = asyncio.get_running_loop().time()
+        self._lanes[rank_write(from_row(call.row))].append(call)
+        self._arm_timer(call.deadline)
 
     async def _send_single(self, call: _Call) -> None:
         try:
