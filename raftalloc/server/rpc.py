@@ -129,6 +129,8 @@ class Call:
         scope: The part of the cluster that the response may reveal.
         delay_seconds: How long a background call may wait for others.
         refusal: Set for a retry that a limit has refused. Only stored outcomes may answer it.
+        new_work_refusal: Set for a batch of which only the renewals, releases and retries may proceed.
+        sender: The principal whose turn the call takes under load. It is not yet authenticated.
         waker: Resumes the call. It is set once the intake loop has started the call.
     """
 
@@ -147,6 +149,8 @@ class Call:
     scope: Scope = CLUSTER_WIDE
     delay_seconds: float = 0
     refusal: Overloaded | None = None
+    new_work_refusal: Overloaded | None = None
+    sender: str = ""
     waker: Waker = field(init=False, repr=False, compare=False)
 
     def view(self, state: State) -> TenantView | None:

@@ -11,7 +11,7 @@ from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.core import work
 from raftalloc.errors import NotLeader, Overloaded
 from raftalloc.server import retries
-from raftalloc.server.auth.authorizer import Authorizer
+from raftalloc.server.auth.call_limits import CallLimits
 from raftalloc.server.rpc import STREAM, Call
 from raftalloc.server.transport import interceptors
 from raftalloc.server.transport.admission import Admission
@@ -50,7 +50,7 @@ def refusing(monkeypatch):
             if name == "disk":
                 space_errors.append(Overloaded("disk space is low"))
             elif name == "rate":
-                patch.setattr(Authorizer, "_take_call", refuse)
+                patch.setattr(CallLimits, "take", refuse)
             elif name == "admission":
                 patch.setattr(Admission, "enter", refuse)
             else:

@@ -6,7 +6,7 @@ reads are authorized against the current state.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -16,6 +16,7 @@ from raftalloc.core.model.rules import RULES_2
 from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth import redaction
+from raftalloc.server.auth.call_limits import CallLimits
 from raftalloc.server.rpc import ANONYMOUS, AUTHORIZATION
 from raftalloc.server.status import CertificateExpired
 from raftalloc.telemetry.logs import bind_request
@@ -59,10 +60,16 @@ class Authorizer:
         self._version = 0, 0
         self._cache: dict[tuple[str, str, bool], Authority] = {}
         self._streams: Counter[tuple[str, str]] = Counter()
-        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
-        """The level and time of each principal's token bucket, least recently used first."""
+        self._call_limits = CallLimits(clock)
 
-    def admit(self, rpc: Rpc, call: Call) -> None:
+    def identify(self, call: Call) -> str:
+        """Return the principal that a call will have if it is authorized. Safe outside the gate."""
+        header = call.metadata.get(AUTHORIZATION)
+        if header is None:
+            return call.principal
+        return self._engine.token_principal(_bearer_digest(header)) or call.principal
+
+    def admit(self, rpc: Rpc, request: object, call: Call) -> None:
         """Authorize a new call and count it against the principal's rate limit.
 
         Sets the call's principal, authority and scope. Raises Unauthenticated, Forbidden or
@@ -72,11 +79,8 @@ class Authorizer:
         if call.refusal is not None:
             return
         limits = self._engine.state.access.principal_limits(call.principal)
-        # An administrator must stay able to lift a limit, and a health check to run.
-        if limits.calls_per_second and not (
-            rpc.always_available or rpc.permission == access.MANAGE_ACCESS
-        ):
-            self._take_call(call.principal, limits.calls_per_second)
+        if limits.calls_per_second:
+            self._call_limits.admit(rpc, request, call, limits.calls_per_second)
 
     def authorize(self, rpc: Rpc, call: Call) -> None:
         state = self._engine.state
@@ -171,10 +175,7 @@ class Authorizer:
             if call.principal == ANONYMOUS:
                 raise Unauthenticated("this port needs a bearer token; set RAFTALLOC_TOKEN")
             return False
-        scheme, _, secret = str(header).partition(" ")
-        # Looking up a digest reveals nothing about the token through timing.
-        is_bearer = scheme.lower() == "bearer"
-        token = tables.tokens.get(validation.token_digest(secret.strip())) if is_bearer else None
+        token = tables.tokens.get(_bearer_digest(header))
         now_ms = max(self._engine.state.now_ms, self._cluster_clock.expiry_ms())
         if token is None or token.expires_ms + grace_ms <= now_ms:
             raise invalid_token()
@@ -184,27 +185,11 @@ class Authorizer:
         bind_request(request_id=call.request_id, principal=call.principal)
         return True
 
-    def _take_call(self, principal: str, rate: int) -> None:
-        """Take one call from a token bucket that holds one second of calls."""
-        now = self._clock.monotonic()
-        level, updated = self._buckets.get(principal, (rate, now))
-        level = min(rate, level + (now - updated) * rate)
-        if level < 1:
-            raise Overloaded(
-                f"principal {principal} has reached its limit of {rate} calls per second",
-                retry_after=(1 - level) / rate,
-            )
-        self._buckets[principal] = level - 1, now
-        self._buckets.move_to_end(principal)
-        self._drop_full_buckets(now)
 
-    def _drop_full_buckets(self, now: float) -> None:
-        """Drop the buckets that have been idle for a second, since they equal new ones."""
-        while True:
-            principal, (_, updated) = next(iter(self._buckets.items()))
-            if now - updated < 1:
-                return
-            del self._buckets[principal]
+def _bearer_digest(header: str | bytes) -> str:
+    """Return "" for another scheme. Looking up a digest reveals nothing about the token through timing."""
+    scheme, _, secret = str(header).partition(" ")
+    return validation.token_digest(secret.strip()) if scheme.lower() == "bearer" else ""
 
 
 def _check_permission(rpc: Rpc, authority: Authority) -> None:

@@ -105,24 +105,25 @@ class AllocatorServicer:
     def _request_cache(self, call: Call) -> RequestCache:
         return self._cache.at(self._engine.state, call.scope.confined_to)
 
-    async def OpenSession(
+    def OpenSession(
         self, request: allocator_pb2.OpenSessionRequest, call: Call
-    ) -> allocator_pb2.OpenSessionResponse:
+    ) -> Steps[allocator_pb2.OpenSessionResponse]:
         """Open an idempotency session."""
         origin = requests.keyed_origin(call.principal, "key", request.key)
         envelope = CommandEnvelope(OpenSession(), origin)
-        result = await self._writer.submit([envelope], call)
-        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
+        outcome = yield from self._writer.commit_or_raise(envelope, call)
         return allocator_pb2.OpenSessionResponse(session=outcome.subject, index=outcome.index)
 
-    async def CloseSession(
+    def CloseSession(
         self, request: allocator_pb2.CloseSessionRequest, call: Call
-    ) -> allocator_pb2.CloseSessionResponse:
+    ) -> Steps[allocator_pb2.CloseSessionResponse]:
         """Close an idempotency session. This never makes an embedded replica raise its rules."""
         command = CloseSession(validation.required_id("session", request.session))
-        if not await self._writer.has_rules(RULES_4):
+        may_lack_rules = self._engine.state.rules_version < RULES_4
+        if may_lack_rules and not (yield partial(self._writer.has_rules, RULES_4)):
             return allocator_pb2.CloseSessionResponse(closed=False)
-        outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
+        envelope = self._writer.build_envelope(command, types_pb2.Idempotency(), call)
+        outcome = yield from self._writer.commit_or_raise(envelope, call)
         return allocator_pb2.CloseSessionResponse(closed=outcome.count > 0, index=outcome.index)
 
     def Allocate(

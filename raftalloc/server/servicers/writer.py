@@ -114,21 +114,21 @@ class Writer:
         rows = min(rows, BATCH_COMMANDS_MAX)  # A larger batch must not shed others before it fails.
         get_rank = cache(partial(rank_unparsed, batch))
         turns = self._proposer.bulk_turns
-        self._proposer.shed_early(get_rank, rows, ahead=turns.waiting_commands)
+        self._proposer.shed_early(get_rank, rows, call.principal, ahead=turns.waiting_commands)
         # The later messages of a stream must not overtake this one.
         if batch.ByteSize() > BULK_BYTES_MIN and STREAM not in call.metadata:
             await turns.wait_for_turn(rows)
-            self._proposer.shed_early(get_rank, rows)
+            self._proposer.shed_early(get_rank, rows, call.principal)
 
     def fail_refused_rows(self, batch: ParsedBatch, call: Call) -> ParsedBatch:
         """Fail the refused rows of a mixed batch, so that the rest proceeds.
 
-        Low disk space refuses new work. In a call with a `refusal`, only the retries proceed.
+        A call limit and low disk space refuse new work. In a call with a `refusal`, only the retries proceed.
         """
-        refusal = call.refusal or self._space_refusal()
+        refusal = call.refusal or call.new_work_refusal or self._space_refusal()
         if refusal is None:
             return batch
-        if call.refusal is None:
+        if call.refusal is None and call.new_work_refusal is None:
             kinds = command_types(batch.envelopes)
             if len({issubclass(kind, NEW_WORK) for kind in kinds}) < 2:
                 return batch

@@ -1,8 +1,9 @@
-"""Admit small writes by priority, so that a saturated leader stays responsive.
+"""Admit small writes and scans by priority, so that a saturated leader stays responsive.
 
 Every call is as slow as the work in progress is large. Only a window of writes is therefore in progress at a
 time: about as many as the state machine decides in `WINDOW_SECONDS`. They form two log entries, one in flight
 and one being gathered. The rest wait here by rank, at no cost, while urgent calls and renewals go straight through.
+Within a rank, principals take turns, so a surge delays and sheds only the calls of its own principal.
 
 The window alone would leave the leader idle when its disk or its followers are slow. A timer therefore
 admits a further call whenever it fires on time, which shows that the loop had little else to do.
@@ -11,7 +12,6 @@ admits a further call whenever it fires on time, which shows that the loop had l
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from raftalloc.api.ranks import ESSENTIAL
 from raftalloc.errors import Overloaded
 from raftalloc.service.leader.backlog import RANK_NAMES
+from raftalloc.service.leader.shedding import RETRY_AFTER_MS_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -42,20 +43,38 @@ EXTRA_CALL_SECONDS: Final = 0.001
 IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
 """The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
-RETRY_AFTER_SECONDS: Final = 1.0
-RETRY_AFTER_SECONDS_MAX: Final = 30.0
-RETRY_AFTER_DOUBLING_SECONDS: Final = 4.0
-"""The retry delay doubles this often while calls are shed. Shedding a call costs nearly as much as serving it,
-so a lasting overload must slow its retries. A short one must not leave the leader idle.
-"""
-RECOVERY_SECONDS: Final = 10.0
-"""An overload ends when no call has been shed for this long beyond the retry delay. Retries come in waves."""
-SHED_GAP_SECONDS_MAX: Final = 1.0
-"""A longer gap between two shed calls counts as this much, so that isolated ones barely raise the delay."""
+
+
+class _Lane:
+    """The waiting calls of one rank: round robin among principals, and FIFO for each."""
+
+    def __init__(self) -> None:
+        self.principals: dict[Waker, str] = {}
+        self._turns: OrderedDict[str, OrderedDict[Waker, bool]] = OrderedDict()
+
+    def add(self, waker: Waker, principal: str, has_task: bool) -> None:
+        self.principals[waker] = principal
+        self._turns.setdefault(principal, OrderedDict())[waker] = has_task
+
+    def discard(self, waker: Waker) -> None:
+        principal = self.principals.pop(waker, None)
+        if principal is not None:
+            del self._turns[principal][waker]
+            if not self._turns[principal]:
+                del self._turns[principal]
+
+    def pop(self) -> tuple[Waker, bool]:
+        """Remove the next call, and return it and whether it has a task."""
+        principal, calls = self._turns.popitem(last=False)
+        waker, has_task = calls.popitem(last=False)
+        del self.principals[waker]
+        if calls:
+            self._turns[principal] = calls
+        return waker, has_task
 
 
 class Admission:
-    """A concurrency limit with one FIFO lane per rank."""
+    """A concurrency limit with one lane per rank."""
 
     def __init__(self, clock: Clock, cost: CommandCost, on_shed: Callable[[str], None]) -> None:
         """`on_shed` receives the name of each shed call's rank."""
@@ -65,39 +84,40 @@ class Admission:
         self._active: dict[Waker, int] = {}
         """The weight of each admitted call."""
         self._load = 0
-        self._lanes: dict[int, OrderedDict[Waker, bool]] = {
-            rank: OrderedDict() for rank in sorted(RANK_NAMES, reverse=True)
-        }
-        """The waiting calls, and whether each has a task."""
+        self._lanes = {rank: _Lane() for rank in sorted(RANK_NAMES, reverse=True)}
+        self._waiting = {rank: lane.principals.keys() for rank, lane in self._lanes.items()}
+        """A live view of each lane's calls."""
         self._has_timer = False
-        self._last_shed_at = -math.inf
-        self._retry_after = RETRY_AFTER_SECONDS
 
-    def enter(self, waker: Waker, rank: int, *, has_task: bool = False) -> bool:
+    def enter(self, waker: Waker, rank: int, principal: str, *, has_task: bool = False) -> bool:
         """Admit a call, or return False and resume it in its turn. Always call `leave`."""
-        if not any(self._lanes.values()) and self._load < BURST_WINDOWS * self._window():
+        if not any(self._waiting.values()) and self._load < BURST_WINDOWS * self._window():
             self._activate(waker, has_task)
             return True
-        self._lanes[rank][waker] = has_task
+        self._lanes[rank].add(waker, principal, has_task)
         if not self._has_timer:
             self._start_timer()
         return False
 
     def leave(self, waker: Waker, rank: int) -> None:
         """Free a call's part of the window, or its place in the lane."""
-        self._lanes[rank].pop(waker, None)
+        self._lanes[rank].discard(waker)
         self._load -= self._active.pop(waker, 0)
         window = self._window()
         while self._load < window and self._admit_next():
             pass
 
     async def run(
-        self, rank: int, timeout_seconds: float, start: Callable[[], Awaitable[Result]]
+        self,
+        rank: int,
+        principal: str,
+        timeout_seconds: float,
+        start: Callable[[], Awaitable[Result]],
     ) -> Result:
         """Await a call in its turn. Raises Overloaded if new work would start too late."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
-            if not self.enter(turn, rank, has_task=True):
+            if not self.enter(turn, rank, principal, has_task=True):
                 await self._wait(turn, rank, self.wait_limit(timeout_seconds))
             return await start()
         finally:
@@ -117,23 +137,18 @@ class Admission:
     def shed(self, rank: int, seconds: float) -> Overloaded:
         """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
-        delay = self._update_retry_after()
+        delay = self._retry_after(rank)
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
-            f"{seconds:.2g} s; try again in {delay:.0f} s",
+            f"{seconds:.2g} s; try again in {delay:.1f} s",
             retry_after=delay,
         )
 
-    def _update_retry_after(self) -> float:
-        now = self._clock.monotonic()
-        elapsed = now - self._last_shed_at
-        self._last_shed_at = now
-        if elapsed >= self._retry_after + RECOVERY_SECONDS:
-            self._retry_after = RETRY_AFTER_SECONDS
-        else:
-            growth = math.exp2(min(elapsed, SHED_GAP_SECONDS_MAX) / RETRY_AFTER_DOUBLING_SECONDS)
-            self._retry_after = min(self._retry_after * growth, RETRY_AFTER_SECONDS_MAX)
-        return self._retry_after
+    def _retry_after(self, rank: int) -> float:
+        """Estimate the time to serve the calls that now wait at this rank or above."""
+        backlog = sum(len(calls) for each, calls in self._waiting.items() if each >= rank)
+        windows = backlog / max(self._window(), 1)
+        return max(windows * WINDOW_SECONDS, RETRY_AFTER_MS_MIN / 1000)
 
     def _window(self) -> float:
         window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)
@@ -153,14 +168,14 @@ class Admission:
         self._has_timer = False
         if self._clock.monotonic() - due_at < IDLE_LATENESS_SECONDS:
             self._admit_next()
-        if any(self._lanes.values()):
+        if any(self._waiting.values()):
             self._start_timer()
 
     def _admit_next(self) -> bool:
         """Start the most urgent call, and return whether there was one."""
         for lane in self._lanes.values():
-            while lane:
-                waker, has_task = lane.popitem(last=False)
+            while lane.principals:
+                waker, has_task = lane.pop()
                 if not waker.done():
                     self._activate(waker, has_task)
                     waker.set_result(None)

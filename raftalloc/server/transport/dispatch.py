@@ -12,6 +12,7 @@ it denies a call. If it cannot, the client tries another.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +22,7 @@ from google.protobuf.message import Message
 
 from raftalloc.api import multiplex, unparsed
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, MEDIUM
-from raftalloc.api.v1 import allocator_pb2, throttle_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, throttle_pb2
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -78,6 +79,20 @@ MESSAGES_PER_ITERATION: Final = 128
 """Reading must outpace `Admission`. Otherwise calls queue in arrival order, before their priority is known."""
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
+LOOKUP_METHODS: Final = frozenset(
+    {
+        "Access/CanI",
+        "Access/WhoAmI",
+        "Allocator/Get",
+        "Analytics/GetPrices",
+        "Quotas/GetQuotaUsage",
+        "Reservations/Get",
+        "Throttle/GetLimit",
+        "Usage/RollupProgress",
+        "Usage/Utilization",
+    }
+)
+"""The reads that skip admission. They are cheap, and urgent work may depend on them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +165,7 @@ class Dispatcher:
             return None
         if len(data) > BULK_BYTES_MIN:
             return None
+        call.sender = self._authorizer.identify(call)
         steps = self._receive(rpc, data, call)
         return self._intake.start(steps, call, on_done, is_poll=rpc.long_poll)
 
@@ -213,6 +229,7 @@ class Dispatcher:
         on_refusal: Callable[[Overloaded], None] | None = None,
     ) -> Response:
         """Run a unary call. If a limit refuses a retry, run it again; see `server.retries`."""
+        call.sender = self._authorizer.identify(call)
         size = len(request) if isinstance(request, bytes) else 0
         get_rank = partial(_rank_call, rpc, request)
         if call.refusal is None:
@@ -243,6 +260,7 @@ class Dispatcher:
         self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
     ) -> AsyncGenerator[Message, None]:
         call.trailing[LEADER] = self._leadership.leader_address
+        call.sender = self._authorizer.identify(call)
         return self._interceptor.stream(rpc, call, self._guard_stream(rpc, request, call))
 
     def duplex(
@@ -359,8 +377,13 @@ class Dispatcher:
         handle = partial(self._handle_in_gate, rpc, request, call)
         if rank is None or rank == CRITICAL:
             return await handle()
+        return await self._in_turn(rank, call, handle)
+
+    async def _in_turn(
+        self, rank: int, call: Call, start: Callable[[], Awaitable[Response]]
+    ) -> Response:
         assert call.timeout_seconds is not None, "the interceptor sets a timeout"
-        return await self._admission.run(rank, call.timeout_seconds, handle)
+        return await self._admission.run(rank, call.sender, call.timeout_seconds, start)
 
     async def _handle_in_gate(self, rpc: Rpc, request: Message, call: Call) -> Message:
         self._check_serving(rpc)
@@ -369,6 +392,9 @@ class Dispatcher:
                 return await self._gate.run(self._serve, rpc, request, call, True)
             if rpc.route is Route.READ and call.metadata.get(READ) != "any":
                 await self._leadership.read_barrier()
+            if _is_scan(rpc, request):
+                # Its turn ends at the gate, since it may then wait for seconds for a forecast or a worker.
+                await self._in_turn(MEDIUM, call, partial(self._gate.run, asyncio.sleep, 0))
             response: Message = await self._gate.run(self._serve, rpc, request, call, False)
             if rpc.route is Route.READ and call.metadata.get(READ) == "any":
                 _mark_stale(response)
@@ -381,7 +407,7 @@ class Dispatcher:
 
     async def _serve(self, rpc: Rpc, request: Message, call: Call, is_historical: bool) -> Message:
         """Authorize a call, run its handler and redact the result. Runs inside the gate."""
-        await self._admit(rpc, call)
+        await self._admit(rpc, request, call)
         if not rpc.is_batch:  # A batch may be shed first, and its rows can fail one by one.
             reject_unknown_fields(request)
         if is_historical and self._historical.may_lack(request, call):
@@ -405,9 +431,9 @@ class Dispatcher:
         self._check_serving(rpc)
         try:
             try:
-                self._authorizer.admit(rpc, call)
+                self._authorizer.admit(rpc, request, call)
             except (Unauthenticated, Forbidden):
-                yield partial(self._admit, rpc, call)
+                yield partial(self._admit, rpc, request, call)
             reject_unknown_fields(request)
             try:
                 handler = partial(self._serve_long_poll, rpc) if rpc.long_poll else rpc.handler
@@ -436,22 +462,24 @@ class Dispatcher:
         self._authorizer.reauthorize(rpc, call)
         return response
 
-    async def _admit(self, rpc: Rpc, call: Call) -> None:
+    async def _admit(self, rpc: Rpc, request: object, call: Call) -> None:
         """Authorize a call. A denial needs a current state, because the token or role may be new."""
         try:
-            self._authorizer.admit(rpc, call)
+            self._authorizer.admit(rpc, request, call)
         except (Unauthenticated, Forbidden):
             try:
                 await self._leadership.catch_up()
             except Unavailable as error:
-                self._admit_on_stale_state(rpc, call, error)
+                self._admit_on_stale_state(rpc, request, call, error)
             else:
-                self._authorizer.admit(rpc, call)
+                self._authorizer.admit(rpc, request, call)
 
-    def _admit_on_stale_state(self, rpc: Rpc, call: Call, reason: Unavailable) -> None:
+    def _admit_on_stale_state(
+        self, rpc: Rpc, request: object, call: Call, reason: Unavailable
+    ) -> None:
         """Authorize a call again, and report a denial as a retryable error."""
         try:
-            self._authorizer.admit(rpc, call)
+            self._authorizer.admit(rpc, request, call)
         except (Unauthenticated, Forbidden) as denial:
             if rpc.always_available:  # A status check concerns this replica alone.
                 raise
@@ -462,7 +490,7 @@ class Dispatcher:
         self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
     ) -> AsyncGenerator[Message, None]:
         """Authorize again before each message, so that a revocation applies to open streams."""
-        await self._admit(rpc, call)
+        await self._admit(rpc, request, call)
         if isinstance(request, Message):
             reject_unknown_fields(request)
         else:
@@ -542,6 +570,15 @@ def _rank_for_admission(rpc: Rpc, request: Message, size: int, call: Call) -> in
         return ESSENTIAL
     rank = rank_unparsed(request)
     return rank if rank <= CRITICAL else None
+
+
+def _is_scan(rpc: Rpc, request: Message) -> bool:
+    """Return whether a call is a read whose cost grows with the state."""
+    if isinstance(request, allocator_pb2.ListRequest):
+        return not request.request_id
+    if isinstance(request, fleet_pb2.ListNodesRequest):
+        return not request.node_id
+    return rpc.route is Route.READ and rpc.name not in LOOKUP_METHODS
 
 
 def _has_shed_rows(rpc: Rpc, response: bytes) -> bool:

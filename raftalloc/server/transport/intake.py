@@ -91,7 +91,7 @@ class Intake:
             raise Overloaded("too many long polls are starting; try again in 1 s", retry_after=1.0)
         self._open_critical += is_critical
         try:
-            if lane is None or self._admission.enter(ticket, lane):
+            if lane is None or self._admission.enter(ticket, lane, call.sender):
                 ticket.set_timeout(seconds)
                 ticket.set_result(None)
                 yield None

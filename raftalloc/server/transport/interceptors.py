@@ -17,6 +17,7 @@ from raftalloc.server.rpc import BULK_BYTES_MIN, REQUEST_ID
 from raftalloc.server.status import PassedOn, error_status_code
 from raftalloc.server.validation import optional_name
 from raftalloc.service.leader.backlog import RANK_NAMES
+from raftalloc.service.leader.shedding import RETRY_AFTER_MS_MIN, Load
 from raftalloc.service.reads.past_states import QUERY_SECONDS_MAX as PAST_SECONDS_MAX
 from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 
@@ -33,7 +34,6 @@ CALL_SHARES: Final = {LOW: 0.5, MEDIUM: 1.0, HIGH: 1.25, CRITICAL: 1.5, ESSENTIA
 """The load at which each rank is shed, as a multiple of the limit on open calls or on their bytes."""
 BULK_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of the open large requests. One request may overshoot it."""
-RETRY_AFTER_MS: Final = 250
 LONG_CALL_SECONDS_MAX: Final = 3600.0
 _REQUEST_ID_MAX: Final = 64
 _EXPECTED_ERRORS: Final = (RaftallocError, PassedOn, TimeoutError)
@@ -57,13 +57,11 @@ class CallInterceptor:
         """Called for each call that this replica denies, as opposed to a forwarded one."""
         self._metrics = metrics
         self._clock = clock
-        self._calls_max = calls_max
         self._call_seconds_max = call_seconds_max
-        self._in_flight = 0
-        self._bulk_bytes = 0
+        self._calls = Load(calls_max)
+        """The open calls, except watches and long polls, which are mostly idle and have their own limit."""
+        self._bulk_bytes = Load(BULK_BYTES_MAX)
         """The size of the open large requests. The limit on calls bounds the small ones."""
-        self._streams = 0
-        """Open watches and long polls."""
         self._count = 0
         self._prefix = rng.token(4).hex()
 
@@ -87,10 +85,9 @@ class CallInterceptor:
         """Limit, count and log the unary call that the block runs. It must enforce the timeout."""
         bulk_bytes = request_bytes if request_bytes > BULK_BYTES_MIN else 0
         if call.refusal is None:
-            if self._is_full(LOW):
-                self._check_capacity(get_rank())
-            if bulk_bytes and self._bulk_bytes >= BULK_BYTES_MAX * CALL_SHARES[LOW]:
-                self._check_bytes(get_rank())
+            self._check(self._calls, call, 1, get_rank)
+            if bulk_bytes:
+                self._check(self._bulk_bytes, call, bulk_bytes, get_rank)
         started = self._admit(call)
         max_seconds = self._call_seconds_max
         if rpc.supports_history:  # Rebuilding a historical state can take longer.
@@ -99,8 +96,7 @@ class CallInterceptor:
             max_seconds = max(max_seconds, LONG_CALL_SECONDS_MAX)
         if call.timeout_seconds is None or call.timeout_seconds > max_seconds:
             call.timeout_seconds = max_seconds
-        self._streams += rpc.long_poll
-        self._bulk_bytes += bulk_bytes
+        self._add_load(call, int(not rpc.long_poll), bulk_bytes)
         code = "CANCELLED"
         try:
             yield
@@ -109,18 +105,17 @@ class CallInterceptor:
             code = self._record_failure(rpc, call, error)
             raise
         finally:
-            self._streams -= rpc.long_poll
-            self._bulk_bytes -= bulk_bytes
+            self._add_load(call, -int(not rpc.long_poll), -bulk_bytes)
             self._finish(rpc, code, started)
 
     async def stream(
         self, rpc: Rpc, call: Call, work: AsyncGenerator[Response, None]
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of `work`, without a deadline."""
-        self._check_capacity(MEDIUM)
+        self._check(self._calls, call, 1, lambda: MEDIUM)
         is_watch = rpc.name.startswith("Events/Watch")
         started = self._admit(call)
-        self._streams += is_watch
+        self._add_load(call, int(not is_watch))
         code = "CANCELLED"
         try:
             async with aclosing(work):
@@ -131,7 +126,7 @@ class CallInterceptor:
             code = self._record_failure(rpc, call, error)
             raise
         finally:
-            self._streams -= is_watch
+            self._add_load(call, -int(not is_watch))
             self._finish(rpc, code, started)
 
     def record_forward(self, rpc: Rpc) -> None:
@@ -142,29 +137,29 @@ class CallInterceptor:
         self._count += 1
         return f"{self._prefix}-{self._count}"
 
-    def _is_full(self, rank: int) -> bool:
-        # Watches and long polls are mostly idle, and have their own limit.
-        return self._in_flight - self._streams >= self._calls_max * CALL_SHARES[rank]
+    def _add_load(self, call: Call, calls: int, bulk_bytes: int = 0) -> None:
+        self._calls.add(call.sender, calls)
+        if bulk_bytes:
+            self._bulk_bytes.add(call.sender, bulk_bytes)
 
-    def _check_capacity(self, rank: int) -> None:
-        if self._is_full(rank):
-            self._metrics.record_shed(RANK_NAMES[rank])
-            raise Overloaded(
-                f"this replica is at its limit of {self._calls_max * CALL_SHARES[rank]:.0f} "
-                f"concurrent calls for {RANK_NAMES[rank]} work (limits.concurrent_calls); "
-                f"try again in {RETRY_AFTER_MS} ms",
-                retry_after=RETRY_AFTER_MS / 1000,
-            )
-
-    def _check_bytes(self, rank: int) -> None:
-        limit = BULK_BYTES_MAX * CALL_SHARES[rank]
-        if self._bulk_bytes >= limit:
-            self._metrics.record_shed(RANK_NAMES[rank])
-            raise Overloaded(
-                f"this replica is at its limit of {limit / 2**20:.0f} MiB of large requests in progress "
-                f"for {RANK_NAMES[rank]} work; try again in {RETRY_AFTER_MS} ms",
-                retry_after=RETRY_AFTER_MS / 1000,
-            )
+    def _check(self, load: Load, call: Call, amount: int, get_rank: Callable[[], int]) -> None:
+        """Raise Overloaded if a call that adds `amount` to a load must be shed."""
+        if load.total < load.limit * CALL_SHARES[LOW]:
+            return
+        rank = get_rank()
+        threshold = load.threshold(CALL_SHARES[rank], call.sender, amount)
+        if load.total < threshold:
+            return
+        name = RANK_NAMES[rank]
+        self._metrics.record_shed(name)
+        if load is self._calls:
+            limit = f"{threshold:.0f} concurrent calls for {name} work (limits.concurrent_calls)"
+        else:
+            limit = f"{threshold / 2**20:.0f} MiB of large requests in progress for {name} work"
+        raise Overloaded(
+            f"this replica is at its limit of {limit}; try again in {RETRY_AFTER_MS_MIN} ms",
+            retry_after=RETRY_AFTER_MS_MIN / 1000,
+        )
 
     def _admit(self, call: Call) -> float:
         """Count a call as open, assign its request id and return its start time."""
@@ -174,7 +169,6 @@ class CallInterceptor:
         else:
             call.request_id = self.new_id()
         bind_request(request_id=call.request_id, principal=call.principal)
-        self._in_flight += 1
         self._metrics.rpc_started()
         return self._clock.monotonic()
 
@@ -196,7 +190,6 @@ class CallInterceptor:
         return code.name
 
     def _finish(self, rpc: Rpc, code: str, started: float) -> None:
-        self._in_flight -= 1
         seconds = self._clock.monotonic() - started
         self._metrics.rpc_done(rpc.name, code, None if rpc.long_poll else seconds)
         if is_debug():

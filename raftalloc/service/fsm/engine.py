@@ -191,6 +191,11 @@ class Engine:
             )
         return self._state
 
+    def token_principal(self, digest: str) -> str:
+        """Return a token's principal, or "". This single lookup is safe outside the gate."""
+        token = self._state.access.tokens.get(digest)
+        return token.principal if token else ""
+
     @property
     def chain(self) -> bytes:
         """32-byte hash chain over every entry and event up to `index`. Use it under `gate`."""

@@ -101,9 +101,8 @@ def _rank_command(command: Command) -> int:
     return MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL
 
 
-def should_shed(rank: int, *, count: int, pending: int, limit: int) -> bool:
+def should_shed(threshold: float, *, count: int, pending: int, limit: int) -> bool:
     """Check whether to shed a call of `count` commands while `pending` are queued or in flight."""
-    threshold = limit * QUEUE_SHARES[rank]
     # A call may overshoot a low threshold. Otherwise small calls would starve large ones.
     return pending >= threshold or pending + count > max(threshold, limit)
 
@@ -124,6 +123,7 @@ class Proposal:
     lane: int
     stream: str
     queued_ms: int
+    principal: str = ""
     arrival: int = 0
     bulk_releases: int = 0
     is_urgent: bool = False

@@ -50,6 +50,7 @@ from raftalloc.service.fsm.engine import AppliedEntry
 from raftalloc.service.fsm.outage_meter import MARK_INTERVAL_SECONDS
 from raftalloc.service.leader.backlog import (
     ESSENTIAL,
+    QUEUE_SHARES,
     RANK_NAMES,
     URGENT_COMMANDS_MAX,
     Backlog,
@@ -59,6 +60,7 @@ from raftalloc.service.leader.backlog import (
 )
 from raftalloc.service.leader.entry_order import group_into_runs
 from raftalloc.service.leader.lease_grace import due_extension_ms
+from raftalloc.service.leader.shedding import RETRY_AFTER_MS_MIN, Load
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -99,8 +101,6 @@ EXPRESS_ENTRIES_MAX: Final = 2
 """Express entries in flight. Further calls are batched, which bounds the cost to other work."""
 DEFERRED_COMMANDS_MAX: Final = 64
 """Background commands that justify an entry. More would delay a grant that joins them."""
-RETRY_AFTER_MS_MIN: Final = 250
-"""A shed batch has already been received, so quick retries reduce goodput."""
 RETRY_AFTER_MS_MAX: Final = 1_000
 
 
@@ -165,7 +165,7 @@ class Proposer:
         self._deferred_commands = 0
         self._deferred_timer: Timer | None = None
         self._deferred_until = 0.0
-        self._pending_commands = 0
+        self._pending = Load(queue_commands)
         self._pending_releases = 0
         """The part of the pending commands that is in large batches of releases."""
         self._critical_until_ms = 0
@@ -186,7 +186,7 @@ class Proposer:
     @property
     def pending_commands(self) -> int:
         """Number of commands that are queued or in flight."""
-        return self._pending_commands
+        return self._pending.total
 
     @property
     def commands_max(self) -> int:
@@ -254,7 +254,8 @@ class Proposer:
         if not self._consensus.is_leader:
             raise self._not_leader_error()
         rank, lane = rank_commands(commands)
-        self._admit(rank, len(commands))
+        principal = _principal_of(commands)
+        self._admit(rank, len(commands), principal)
         self._start()
         proposal = Proposal(
             commands if isinstance(commands, CommandColumns) else tuple(commands),
@@ -262,6 +263,7 @@ class Proposer:
             lane,
             stream,
             self._clock.now_ms(),
+            principal,
         )
         if delay and lane == ESSENTIAL and not stream:
             self._defer(proposal, delay)
@@ -270,7 +272,7 @@ class Proposer:
                 self._queue_deferred()
             self._queue.add(proposal)
             self._wake.set()
-        self._pending_commands += len(commands)
+        self._pending.add(principal, len(commands))
         if rank == ESSENTIAL and lane < CRITICAL:
             proposal.bulk_releases = len(commands)
             self._pending_releases += len(commands)
@@ -279,7 +281,7 @@ class Proposer:
         return proposal
 
     def _dismiss(self, proposal: Proposal) -> None:
-        self._pending_commands -= len(proposal.commands)
+        self._pending.add(proposal.principal, -len(proposal.commands))
         self._pending_releases -= proposal.bulk_releases
         if proposal.is_urgent:
             self.bulk_turns.end_urgent_call()
@@ -330,15 +332,16 @@ class Proposer:
         for ended in list(self._abandoned.values()):
             await ended.wait()
 
-    def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
+    def shed_early(
+        self, get_rank: Callable[[], int], rows: int, principal: str, *, ahead: int = 0
+    ) -> None:
         """Raise Overloaded if a batch would be shed, so that it need not be parsed.
 
         `ahead` counts the commands of the batches that take their turns first. `get_rank` is called
         only under load.
         """
-        pending = self._pending_commands + ahead
-        if should_shed(LOW, count=1, pending=pending, limit=self._queue_commands):
-            self._admit(get_rank(), rows, ahead)
+        if self._pending.total + ahead >= self._queue_commands * QUEUE_SHARES[LOW]:
+            self._admit(get_rank(), rows, principal, ahead)
 
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
@@ -350,14 +353,15 @@ class Proposer:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _admit(self, rank: int, count: int, ahead: int = 0) -> None:
+    def _admit(self, rank: int, count: int, principal: str, ahead: int = 0) -> None:
         """Raise Overloaded if a call must be shed, with the queueing delay as its retry delay."""
         if rank >= CRITICAL and count <= URGENT_COMMANDS_MAX:
             # A small urgent call overtakes bulk releases, so they do not count against it.
-            pending = self._pending_commands - self._pending_releases
+            pending = self._pending.total - self._pending_releases
         else:
-            pending = self._pending_commands + ahead
-        if not should_shed(rank, count=count, pending=pending, limit=self._queue_commands):
+            pending = self._pending.total + ahead
+        threshold = self._pending.threshold(QUEUE_SHARES[rank], principal, count)
+        if not should_shed(threshold, count=count, pending=pending, limit=self._queue_commands):
             return
         self._on_shed(RANK_NAMES[rank])
         delay_ms = self._queue.delay_ms(self._clock.now_ms())
@@ -662,6 +666,13 @@ def _sort_by_sequence(proposals: list[Proposal]) -> list[Proposal]:
 
 def _sequence(proposal: Proposal) -> int:
     return proposal.commands[0].origin.sequence
+
+
+def _principal_of(commands: Sequence[CommandEnvelope]) -> str:
+    """Return the principal of a call, without decoding a batch's commands."""
+    if isinstance(commands, CommandColumns):
+        return str(commands.origins.record(0).principal)
+    return commands[0].origin.principal
 
 
 def _fail_proposals(proposals: list[Proposal], error: Exception) -> None:

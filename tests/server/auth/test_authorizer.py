@@ -1,10 +1,7 @@
 """Tokens, revocation on open streams, the configured roles and per-principal limits."""
 
 import asyncio
-import itertools
 from contextlib import aclosing
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -24,7 +21,6 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftalloc.server.auth.authorizer import Authorizer
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.validation import token_digest
 from tests.server.auth.support import HOUR_MS, TokenTransport, request, run
@@ -179,14 +175,6 @@ def test_flood_from_one_principal_is_shed_with_a_retry_delay():
         assert all(0 < each.retry_after <= 1 and "alice" in str(each) for each in shed)
 
     run(scenario)
-
-
-def test_idle_principals_keep_no_rate_bucket():
-    clock = SimpleNamespace(monotonic=itertools.count(step=0.25).__next__)
-    authorizer = Authorizer(engine=Mock(), policy=Mock(), clock=clock, cluster_clock=Mock())
-    for number in range(100):
-        authorizer._take_call(f"pod-{number}", rate=5)
-    assert list(authorizer._buckets) == ["pod-96", "pod-97", "pod-98", "pod-99"]
 
 
 def test_snapshot_restores_bindings_credentials_and_counts():

@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
 from raftalloc.api.v1 import allocator_pb2, notices_pb2, usage_pb2
+from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.keepalive import build_renew_request
 from raftalloc.errors import Overloaded
@@ -24,6 +25,7 @@ from tests.server.auth.support import HOUR_MS, open_harness, request
 from tools.support.waiting import until
 
 FOREVER = 600
+SHORTEST_DELAY = 0.25
 
 
 @pytest.fixture
@@ -55,12 +57,12 @@ class Calls:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
-    async def start(self, name, rank, timeout=FOREVER):
+    async def start(self, name, rank, timeout=FOREVER, principal="team"):
         async def work():
             self.started.append(name)
             await self.finish.acquire()
 
-        task = asyncio.create_task(self.admission.run(rank, timeout, work))
+        task = asyncio.create_task(self.admission.run(rank, principal, timeout, work))
         self.tasks.append(task)
         await asyncio.sleep(0)
         return task
@@ -104,10 +106,10 @@ def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
             high = await calls.start("high", HIGH, timeout=0.05)
             with pytest.raises(Overloaded) as error:
                 await high
-            assert error.value.retry_after >= admission.RETRY_AFTER_SECONDS
+            assert error.value.retry_after == SHORTEST_DELAY
             assert calls.shed == ["HIGH"]
             assert not release.done()
-            assert not calls.admission._lanes[HIGH]
+            assert not calls.admission._waiting[HIGH]
 
     run(scenario())
 
@@ -143,7 +145,9 @@ def test_window_follows_the_cost_of_commands(run, commands, window):
             calls.cost.add(1, 60.0)
             for _ in range(200):  # The slow command is forgotten.
                 calls.cost.add(commands, WINDOW_SECONDS)
-            admitted = [calls.admission.enter(asyncio.Future(), LOW) for _ in range(2 * ACTIVE_MAX)]
+            admitted = [
+                calls.admission.enter(asyncio.Future(), LOW, "team") for _ in range(2 * ACTIVE_MAX)
+            ]
             assert sum(admitted) == window
 
     run(scenario())
@@ -217,21 +221,63 @@ def retry_delays(*shed_times):
     return delays
 
 
-def test_retry_delay_doubles_while_calls_are_shed():
-    assert retry_delays(*range(25))[::4] == pytest.approx([1, 2, 4, 8, 16, 30, 30])
+@pytest.mark.parametrize("interval", [1, 9, 35])
+def test_isolated_shed_calls_keep_a_short_retry_delay(interval):
+    assert set(retry_delays(*range(0, 3_600, interval))) == {SHORTEST_DELAY}
 
 
-def test_a_burst_gets_the_shortest_retry_delay():
-    assert set(retry_delays(*[100] * 1_000)) == {1}
+@pytest.mark.usefixtures("_no_burst")
+def test_retry_delay_follows_the_backlog_of_its_rank_and_above(run):
+    async def scenario():
+        limit = Admission(SteppedClock(), CommandCost(), on_shed=lambda _: None)
+        wakers = [asyncio.Future() for _ in range(21 * ACTIVE_MAX)]
+        for waker in wakers:
+            limit.enter(waker, MEDIUM, "team")
+        assert limit.shed(LOW, 1).retry_after == pytest.approx(20 * WINDOW_SECONDS)
+        assert limit.shed(HIGH, 1).retry_after == SHORTEST_DELAY
+        for waker in wakers:
+            limit.leave(waker, MEDIUM)
+        assert limit.shed(LOW, 1).retry_after == SHORTEST_DELAY
+
+    run(scenario())
 
 
-def test_isolated_shed_calls_keep_a_short_retry_delay():
-    assert max(retry_delays(0, 9, 18, 27)) < 2
+@pytest.mark.usefixtures("_no_extra_calls", "_no_burst")
+def test_principals_take_turns_within_a_rank(run):
+    async def scenario():
+        async with Calls() as calls:
+            await calls.fill()
+            await calls.start("low", LOW, principal="d")
+            for name in ("a1", "a2", "a3", "b1", "b2", "c1"):
+                await calls.start(name, MEDIUM, principal=name[0])
+            for _ in range(7):
+                calls.finish.release()
+            await until(lambda: len(calls.started) == 7)
+            assert calls.started == ["a1", "b1", "c1", "a2", "b2", "a3", "low"]
+
+    run(scenario())
 
 
-@pytest.mark.parametrize(("quiet_seconds", "delay"), [(35, 30), (40, 1)])
-def test_an_overload_ends_only_once_its_retries_are_overdue(quiet_seconds, delay):
-    assert retry_delays(*range(25), 24 + quiet_seconds)[-1] == delay
+@pytest.mark.usefixtures("_no_extra_calls")
+def test_tokens_of_one_principal_share_its_turn(run, monkeypatch):
+    async def scenario():
+        async with open_harness() as harness:
+            await harness.add_node("box", cpu=64_000)
+            dispatcher = harness.replica._replica.dispatcher
+            rpc = dispatcher.rpcs["/raftalloc.api.v1.Allocator/Allocate"]
+            calls = []
+            for name in ("cron",) * 10 + ("steady",):
+                await harness.bind(name, "agent")
+                token = await issue_token(harness.admin, name, HOUR_MS)
+                call = Call(metadata={"authorization": f"Bearer {token.secret}"})
+                calls.append(dispatcher.unary(rpc, request(name).SerializeToString(), call))
+            monkeypatch.setattr(admission, "ACTIVE_MAX", 1)
+            await asyncio.gather(*calls)
+            granted = (await harness.admin.allocator.list()).allocations
+            order = [each.principal for each in granted]
+            assert order.index("steady") == admission.BURST_WINDOWS + 1
+
+    run(scenario())
 
 
 @pytest.mark.usefixtures("_no_extra_calls")
@@ -255,12 +301,15 @@ def test_urgent_calls_pass_a_full_window(run, monkeypatch):
             await call("Allocator/OpenSession", allocator_pb2.OpenSessionRequest())
             await call("Notices/WaitForGrant", notices_pb2.WaitForGrantRequest(request_id=held.id))
             await call("Usage/Utilization", usage_pb2.UtilizationRequest())
+            await call("Allocator/List", allocator_pb2.ListRequest(request_id=held.id))
             assert not release.done()
             release.cancel()
 
             monkeypatch.setattr(admission, "WAIT_SHARE", 0)
             with pytest.raises(Overloaded, match="HIGH"):
                 await call("Allocator/Allocate", request("b", priority=HIGH))
+            with pytest.raises(Overloaded, match="MEDIUM"):
+                await call("Allocator/List", allocator_pb2.ListRequest())
             assert b'raftalloc_calls_shed_total{priority="high"} 1.0' in replica.metrics.render()
             assert replica.sample().allocations_live == 1
 

@@ -71,6 +71,7 @@ def test_frequent_methods_are_those_of_holders_and_waiters():
         rpcs = harness.replica._replica.dispatcher.rpcs.values()
         long_polls = {rpc.name for rpc in rpcs if rpc.long_poll}
         writes = {f"Allocator/{name}" for name in ("Allocate", "Release", "Renew", "RenewWait")}
+        writes |= {"Allocator/OpenSession", "Allocator/CloseSession"}
         expected = {*writes, "Throttle/Draw", *long_polls}
         assert {rpc.name for rpc in rpcs if rpc.is_frequent} == expected
 

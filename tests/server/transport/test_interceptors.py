@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing, suppress
 from typing import TYPE_CHECKING
 
 import pytest
 
+from raftalloc.api.ranks import HIGH, MEDIUM
 from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.runtime.system import SystemClock, SystemRng
 from raftalloc.server.rpc import SERVICES, Call, Route, Rpc, build_rpc_table
@@ -34,13 +35,13 @@ RPC = RPCS["/raftalloc.api.v1.Allocator/Allocate"]
 class Harness:
     """An interceptor that admits two calls at a time, and its metrics."""
 
-    def __init__(self, call_seconds_max: float = 5.0) -> None:
+    def __init__(self, call_seconds_max: float = 5.0, calls_max: int = 2) -> None:
         self.metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
         self.interceptor = CallInterceptor(
             metrics=self.metrics,
             clock=SystemClock(),
             rng=SystemRng(),
-            calls_max=2,
+            calls_max=calls_max,
             call_seconds_max=call_seconds_max,
         )
 
@@ -60,6 +61,23 @@ async def succeed() -> str:
 async def hang() -> str:
     await asyncio.Event().wait()
     return "never"
+
+
+def test_surge_is_shed_before_other_principals_and_higher_ranks():
+    interceptor = Harness(calls_max=100).interceptor
+
+    def open_calls(principals, rank):
+        count = 0
+        with suppress(Overloaded):
+            for name in principals:
+                stack.enter_context(interceptor.track(RPC, Call(sender=name), lambda: rank, 0))
+                count += 1
+        return count
+
+    with ExitStack() as stack:
+        assert open_calls(["cron"] * 200, MEDIUM) == 100
+        assert open_calls(["steady"] * 200, MEDIUM) == 24
+        assert open_calls(["cron"], HIGH) == 1
 
 
 def test_successful_call_is_counted(run):

@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import (
     MEDIUM,
     CommandEnvelope,
     OpenSession,
+    Origin,
     Release,
     Renew,
     Resize,
@@ -54,8 +55,8 @@ def test_commands_get_the_expected_rank_and_lane(encode, commands, rank, lane):
 
 
 def test_an_empty_queue_admits_a_low_batch_up_to_the_whole_limit():
-    assert not should_shed(LOW, count=100, pending=0, limit=100)
-    assert should_shed(LOW, count=100, pending=1, limit=100)
+    assert not should_shed(25, count=100, pending=0, limit=100)
+    assert should_shed(25, count=100, pending=1, limit=100)
 
 
 def test_low_is_shed_first_and_renewals_last(run):
@@ -159,14 +160,29 @@ def test_a_backlog_of_releases_sheds_no_small_urgent_call(run):
     run(scenario())
 
 
+@pytest.mark.parametrize("encode", [tuple, CommandColumns.from_envelopes])
+def test_full_backlog_sheds_only_the_principal_that_filled_it(run, encode):
+    async def scenario():
+        replica = await stalled(queue_commands=100)
+        tasks = []
+        for principal, count in (("cron", 50), ("cron", 1), ("steady", 1)):
+            commands = encode([CommandEnvelope(cpu_request(), Origin(principal))] * count)
+            tasks.append(asyncio.create_task(replica.proposer.submit(commands)))
+            await run_ready_tasks()
+        assert isinstance(tasks.pop(1).exception(), Overloaded)
+        await finish(replica, tasks)
+
+    run(scenario())
+
+
 def test_batches_that_wait_to_be_parsed_count_against_later_ones(run):
     async def scenario():
         replica = await stalled(queue_commands=4_000)
         shed_early = replica.proposer.shed_early
-        shed_early(lambda: LOW, 1_000, ahead=999)
+        shed_early(lambda: LOW, 1_000, "local", ahead=999)
         with pytest.raises(Overloaded, match="LOW"):
-            shed_early(lambda: LOW, 1_000, ahead=1_000)
-        shed_early(lambda: CRITICAL, 1, ahead=10_000)
+            shed_early(lambda: LOW, 1_000, "local", ahead=1_000)
+        shed_early(lambda: CRITICAL, 1, "local", ahead=10_000)
         await finish(replica, [])
 
     run(scenario())

@@ -253,7 +253,7 @@ def list_allocations(
     under: Annotated[str, typer.Option(help="Filter by quota, including its descendants.")] = "",
     search: Annotated[str, typer.Option(help="Filter by part of an agent or workflow ID.")] = "",
     workflow: Annotated[str, typer.Option("--workflow", "-w", help="Filter by workflow ID.")] = "",
-    node: Annotated[str, typer.Option(help="Filter by node ID.")] = "",
+    node: Annotated[str, typer.Option(help="Filter by node or provider ID.")] = "",
     request_id: Annotated[int, typer.Option("--request", help="Filter by request ID.")] = 0,
     state: Annotated[
         State, typer.Option(case_sensitive=False, help="Filter by state.")

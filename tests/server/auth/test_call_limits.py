@@ -1,0 +1,107 @@
+"""A call limit refuses new work and reads, and never the upkeep of existing work."""
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+
+import pytest
+
+from raftalloc.api.v1 import access_pb2, allocator_pb2, notices_pb2
+from raftalloc.client.batching.columns import pack
+from raftalloc.client.client import Client
+from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.errors import Overloaded
+from raftalloc.server.auth.call_limits import UPKEEP_METHODS, CallLimits
+from raftalloc.server.rpc import SERVICES
+from raftalloc.server.transport.dispatch import LOOKUP_METHODS
+from tests.server.auth.support import HOUR_MS, request, run
+from tests.server.support.calls import call_rpc
+
+
+async def exhaust_limit(harness):
+    """Return a tenant that has two allocations, a pending request and no calls left."""
+    await harness.add_node("box")
+    await harness.add_quota("team")
+    await harness.bind("team", "agent", quota="team")
+    transport = await harness.transport("team")
+    client = Client(transport=transport)
+    granted = await client.allocator.allocate(request("team", count=2, lease_ttl_ms=HOUR_MS))
+    waiting = await client.allocator.allocate(
+        request("team", 8_000, lease_ttl_ms=HOUR_MS, wait_ms=HOUR_MS, renews_wait=True)
+    )
+    await harness.admin.access.set_principal_limits(
+        access_pb2.SetPrincipalLimitsRequest(limits={"principal": "team", "calls_per_second": 1})
+    )
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    limits = harness.replica._replica.dispatcher._authorizer._call_limits = CallLimits(clock)
+    for _ in range(2):
+        limits.take("team", 1, overdraft=1)
+    return SimpleNamespace(
+        transport=transport,
+        client=client,
+        clock=clock,
+        held=granted.granted.allocations,
+        request_id=waiting.queued.request_id,
+    )
+
+
+def test_upkeep_passes_an_exhausted_limit():
+    async def scenario(harness):
+        team = await exhaust_limit(harness)
+        with pytest.raises(Overloaded):
+            await call_rpc(team.transport, "Allocator/Allocate", request("team"))
+        with pytest.raises(Overloaded):
+            await call_rpc(team.transport, "Allocator/List", allocator_pb2.ListRequest())
+        client = Client(transport=team.transport)  # It has no session yet.
+        pending = {"request_id": team.request_id, "agent_id": "team-agent"}
+        await client.allocator.renew(build_renew_request(team.held[0]))
+        await client.allocator.apply(pack(list(map(build_renew_request, team.held))))
+        await client.allocator.renew_wait(allocator_pb2.RenewWaitRequest(**pending))
+        poll = notices_pb2.WaitForGrantRequest(request_id=team.held[0].id)
+        await call_rpc(team.transport, "Notices/WaitForGrant", poll)
+        await client.allocator.cancel(allocator_pb2.CancelRequest(**pending))
+        for each in team.held:
+            await client.allocator.release(build_release_request(each))
+        assert not (await harness.admin.allocator.list()).allocations
+
+    run(scenario)
+
+
+def test_mixed_batch_is_renewed_at_once_and_its_request_is_retried():
+    async def scenario(harness):
+        team = await exhaust_limit(harness)
+        write = team.client._write_batcher.write  # An in-process client does not batch by itself.
+        path = "/raftalloc.api.v1.Allocator/"
+        waiter = request("team", wait_ms=HOUR_MS)
+        renewal = build_renew_request(team.held[0])
+        new = asyncio.create_task(write(path + "Allocate", waiter, allocator_pb2.AllocateResponse))
+        await asyncio.create_task(write(path + "Renew", renewal, allocator_pb2.RenewResponse))
+        assert b'code="OK",method="Allocator/Apply"' in harness.replica._replica.metrics.render()
+        assert not new.done()
+        team.clock.monotonic = lambda: 10
+        assert (await new).WhichOneof("outcome") in ("granted", "queued")
+
+    run(scenario)
+
+
+def test_batch_cannot_evade_the_limit_by_naming_an_agent():
+    async def scenario(harness):
+        team = await exhaust_limit(harness)
+        batch = allocator_pb2.ApplyRequest(forms=[request("team")], form=[1], agents=["a"])
+        with pytest.raises(Overloaded):
+            await call_rpc(team.transport, "Allocator/Apply", batch)
+
+    run(scenario)
+
+
+def test_exempt_methods_exist():
+    names = {f"{each.name}/{method.name}" for each in SERVICES.values() for method in each.methods}
+    assert names >= UPKEEP_METHODS | LOOKUP_METHODS
+
+
+def test_idle_principals_keep_no_bucket():
+    limits = CallLimits(SimpleNamespace(monotonic=itertools.count(step=0.5).__next__))
+    for number in range(100):
+        limits.take(f"pod-{number}", rate=5)
+    assert list(limits._buckets) == ["pod-96", "pod-97", "pod-98", "pod-99"]
