@@ -16,3 +16,5 @@ DELAY_MS_MAX: Final = 250
 FOLLOWED_IDS_MAX: Final = 2_000
 """Allocations per `Notices.Follow`, which then fits the smallest `limits.message_bytes`."""
 FOLLOWED_SESSIONS_MAX: Final = 16
+WAITS_PER_CALL_MAX: Final = 128
+"""Pending requests per `WaitForGrant` or `RenewWait`."""

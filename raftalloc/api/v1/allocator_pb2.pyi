@@ -1289,9 +1289,30 @@ Global___CancelResponse: _TypeAlias = CancelResponse  # noqa: Y015
 class RenewWaitRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RequestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     AGENT_ID_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     agent_id: _builtins.str
     """The agent that made the request."""
@@ -1299,16 +1320,23 @@ class RenewWaitRequest(_message.Message):
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
 
+    @_builtins.property
+    def requests(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """Up to 128 request IDs, each with its agent, instead of `request_id` and `agent_id`. Those that
+        cannot be renewed are returned, and the others are renewed by every attempt.
+        """
+
     def __init__(
         self,
         *,
         request_id: _builtins.int = ...,
         agent_id: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        requests: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "idempotency", b"idempotency", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "idempotency", b"idempotency", "request_id", b"request_id", "requests", b"requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1319,16 +1347,22 @@ class RenewWaitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    REJECTED_IDS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    @_builtins.property
+    def rejected_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The IDs in `requests` that were not renewed. Renewing one alone gives the reason."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        rejected_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "rejected_ids", b"rejected_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

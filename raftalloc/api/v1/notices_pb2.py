@@ -26,7 +26,7 @@ from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options
 from raftalloc.api.v1 import types_pb2 as raftalloc_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eraftalloc/api/v1/notices.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\xab\x01\n\rFollowRequest\x12\x37\n\x04held\x18\x01 \x03(\x0b\x32).raftalloc.api.v1.FollowRequest.HeldEntry\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\x12\x10\n\x08sessions\x18\x03 \x03(\x03\x12\x11\n\tfollow_id\x18\x04 \x01(\x03\x1a+\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"N\n\x0e\x46ollowResponse\x12-\n\x07\x63hanged\x18\x01 \x03(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\r\n\x05index\x18\x02 \x01(\x03\"K\n\x13WaitForGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\x12\x0f\n\x07session\x18\x03 \x01(\x03\"\x8f\x01\n\x14WaitForGrantResponse\x12\x0f\n\x07pending\x18\x01 \x01(\x08\x12\x31\n\x0b\x61llocations\x18\x02 \x03(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\x11\n\ttruncated\x18\x03 \x01(\x08\x12\r\n\x05index\x18\x04 \x01(\x03\x12\x11\n\tfollow_id\x18\x05 \x01(\x03\x32\xd5\x01\n\x07Notices\x12[\n\x06\x46ollow\x12\x1f.raftalloc.api.v1.FollowRequest\x1a .raftalloc.api.v1.FollowResponse\"\x0e\x8a\xb5\x18\n\x08\x01\x10\x03\x18\x01\x30\x01@\x01\x12m\n\x0cWaitForGrant\x12%.raftalloc.api.v1.WaitForGrantRequest\x1a&.raftalloc.api.v1.WaitForGrantResponse\"\x0e\x8a\xb5\x18\n\x08\x01\x10\x03\x18\x01\x30\x01@\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eraftalloc/api/v1/notices.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\xab\x01\n\rFollowRequest\x12\x37\n\x04held\x18\x01 \x03(\x0b\x32).raftalloc.api.v1.FollowRequest.HeldEntry\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\x12\x10\n\x08sessions\x18\x03 \x03(\x03\x12\x11\n\tfollow_id\x18\x04 \x01(\x03\x1a+\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"N\n\x0e\x46ollowResponse\x12-\n\x07\x63hanged\x18\x01 \x03(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\r\n\x05index\x18\x02 \x01(\x03\"`\n\x13WaitForGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\x12\x0f\n\x07session\x18\x03 \x01(\x03\x12\x13\n\x0brequest_ids\x18\x04 \x03(\x03\"\xbe\x01\n\x14WaitForGrantResponse\x12\x0f\n\x07pending\x18\x01 \x01(\x08\x12\x31\n\x0b\x61llocations\x18\x02 \x03(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\x11\n\ttruncated\x18\x03 \x01(\x08\x12\r\n\x05index\x18\x04 \x01(\x03\x12\x11\n\tfollow_id\x18\x05 \x01(\x03\x12-\n\x07results\x18\x06 \x03(\x0b\x32\x1c.raftalloc.api.v1.WaitResult\"y\n\nWaitResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x03\x12\x31\n\x0b\x61llocations\x18\x02 \x03(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\x11\n\ttruncated\x18\x03 \x01(\x08\x12\x11\n\tfollow_id\x18\x04 \x01(\x03\x32\xd5\x01\n\x07Notices\x12[\n\x06\x46ollow\x12\x1f.raftalloc.api.v1.FollowRequest\x1a .raftalloc.api.v1.FollowResponse\"\x0e\x8a\xb5\x18\n\x08\x01\x10\x03\x18\x01\x30\x01@\x01\x12m\n\x0cWaitForGrant\x12%.raftalloc.api.v1.WaitForGrantRequest\x1a&.raftalloc.api.v1.WaitForGrantResponse\"\x0e\x8a\xb5\x18\n\x08\x01\x10\x03\x18\x01\x30\x01@\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,9 +46,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FOLLOWRESPONSE']._serialized_start=288
   _globals['_FOLLOWRESPONSE']._serialized_end=366
   _globals['_WAITFORGRANTREQUEST']._serialized_start=368
-  _globals['_WAITFORGRANTREQUEST']._serialized_end=443
-  _globals['_WAITFORGRANTRESPONSE']._serialized_start=446
-  _globals['_WAITFORGRANTRESPONSE']._serialized_end=589
-  _globals['_NOTICES']._serialized_start=592
-  _globals['_NOTICES']._serialized_end=805
+  _globals['_WAITFORGRANTREQUEST']._serialized_end=464
+  _globals['_WAITFORGRANTRESPONSE']._serialized_start=467
+  _globals['_WAITFORGRANTRESPONSE']._serialized_end=657
+  _globals['_WAITRESULT']._serialized_start=659
+  _globals['_WAITRESULT']._serialized_end=780
+  _globals['_NOTICES']._serialized_start=783
+  _globals['_NOTICES']._serialized_end=996
 # @@protoc_insertion_point(module_scope)

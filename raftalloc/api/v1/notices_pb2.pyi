@@ -116,22 +116,28 @@ class WaitForGrantRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    REQUEST_IDS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The ID from `Queued`. An unknown ID counts as a request that has ended."""
     wait_ms: _builtins.int
     """The longest wait, up to 30 minutes. Zero returns at once."""
     session: _builtins.int
     """Optional. An idempotency session whose open `Follow` call is to cover a grant of one member."""
+    @_builtins.property
+    def request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Up to 128 IDs instead of `request_id`. The call ends when any of them has no pending member."""
+
     def __init__(
         self,
         *,
         request_id: _builtins.int = ...,
         wait_ms: _builtins.int = ...,
         session: _builtins.int = ...,
+        request_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "session", b"session", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "request_ids", b"request_ids", "session", b"session", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -146,6 +152,7 @@ class WaitForGrantResponse(_message.Message):
     TRUNCATED_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     FOLLOW_ID_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
     pending: _builtins.bool
     """Whether members were still pending after `wait_ms`. If so, `allocations` is empty."""
     truncated: _builtins.bool
@@ -158,6 +165,12 @@ class WaitForGrantResponse(_message.Message):
     def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]:
         """The request's live allocations, in ID order."""
 
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitResult]:
+        """For `request_ids`, the requests that have left the queue, until their allocations fill a page.
+        Repeat the call for the others.
+        """
+
     def __init__(
         self,
         *,
@@ -166,11 +179,43 @@ class WaitForGrantResponse(_message.Message):
         truncated: _builtins.bool = ...,
         index: _builtins.int = ...,
         follow_id: _builtins.int = ...,
+        results: _abc.Iterable[Global___WaitResult] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "follow_id", b"follow_id", "index", b"index", "pending", b"pending", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "follow_id", b"follow_id", "index", b"index", "pending", b"pending", "results", b"results", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WaitForGrantResponse: _TypeAlias = WaitForGrantResponse  # noqa: Y015
+
+@_typing.final
+class WaitResult(_message.Message):
+    """The outcome of one of several requests. The fields are those of `WaitForGrantResponse`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ALLOCATIONS_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    FOLLOW_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    truncated: _builtins.bool
+    follow_id: _builtins.int
+    @_builtins.property
+    def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]: ...
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int = ...,
+        allocations: _abc.Iterable[_types_pb2.Allocation] | None = ...,
+        truncated: _builtins.bool = ...,
+        follow_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "follow_id", b"follow_id", "request_id", b"request_id", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitResult: _TypeAlias = WaitResult  # noqa: Y015

@@ -56,4 +56,7 @@ class NoticesService(generated.NoticesService):
         )
         if response.follow_id:
             self.on_followed(response.follow_id, response.allocations[0].id)
+        for result in response.results:
+            if result.follow_id:
+                self.on_followed(result.follow_id, result.allocations[0].id)
         return response

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api import node_values
+from raftalloc.api.multiplex import WAITS_PER_CALL_MAX
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import commands, node_layers
@@ -312,6 +313,20 @@ def parse_renew_wait(request: allocator_pb2.RenewWaitRequest) -> commands.RenewW
         request_id=validation.required_id("request_id", request.request_id),
         agent_id=validation.required_name("agent_id", request.agent_id),
     )
+
+
+def parse_renew_waits(request: allocator_pb2.RenewWaitRequest) -> list[commands.RenewWait]:
+    if request.request_id or request.agent_id:
+        problem = "cannot be combined with request_id or agent_id"
+        raise InvalidRequest("requests", problem, "list every request in requests")
+    validation.max_items("requests", request.requests, WAITS_PER_CALL_MAX)
+    return [
+        commands.RenewWait(
+            request_id=validation.required_id("requests", request_id),
+            agent_id=validation.required_name("requests", agent_id),
+        )
+        for request_id, agent_id in sorted(request.requests.items())
+    ]
 
 
 def parse_cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:

@@ -210,7 +210,16 @@ class AllocatorServicer:
     def RenewWait(
         self, request: allocator_pb2.RenewWaitRequest, call: Call
     ) -> Steps[allocator_pb2.RenewWaitResponse]:
-        """Extend the lease of a pending request."""
+        """Extend the lease of one pending request, or of several."""
+        if request.requests:
+            renewals = requests.parse_renew_waits(request)
+            # Repeating a renewal is harmless, so no outcome is stored.
+            origin = requests.parse_origin(call.principal, types_pb2.Idempotency())
+            envelopes = [CommandEnvelope(each, origin) for each in renewals]
+            result = yield partial(self._writer.submit, envelopes, call)
+            outcomes = zip(renewals, result.outcomes, strict=True)
+            rejected = [each.request_id for each, outcome in outcomes if outcome.rejection]
+            return allocator_pb2.RenewWaitResponse(index=result.index, rejected_ids=rejected)
         envelope = self._writer.build_envelope(
             requests.parse_renew_wait(request), request.idempotency, call
         )

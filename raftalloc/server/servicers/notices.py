@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.multiplex import FOLLOWED_IDS_MAX, FOLLOWED_SESSIONS_MAX
+from raftalloc.api.multiplex import FOLLOWED_IDS_MAX, FOLLOWED_SESSIONS_MAX, WAITS_PER_CALL_MAX
 from raftalloc.api.v1 import notices_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import read_allocation
+from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert.responses import allocation_to_proto
 from raftalloc.service.watch.changes import ChangeNotifier
@@ -78,27 +79,34 @@ class NoticesServicer:
     def WaitForGrant(
         self, request: notices_pb2.WaitForGrantRequest, call: Call
     ) -> Steps[notices_pb2.WaitForGrantResponse]:
-        request_id = validation.required_id("request_id", request.request_id)
+        request_ids = _parse_request_ids(request)
         seconds = _parse_wait(request.wait_ms)
-        if not seconds or not self._is_pending(request_id, call):
-            yield self._read_barrier  # A deposed leader may not know the request.
-        pending = self._engine.state.queue.requests.get(request_id)
-        is_single = pending is not None and pending.queued.count == 1
-        with self._changes.listen([request_id], seconds, call.waker) as listener:
-            while self._is_pending(request_id, call):
-                if listener.has_expired or not seconds:
-                    return notices_pb2.WaitForGrantResponse(pending=True, index=self._engine.index)
-                yield None
+        pending = self._find_pending(request_ids, call)
+        singles = {request_id for request_id, count in pending.items() if count == 1}
+        if not seconds or len(pending) < len(request_ids):
+            yield self._read_barrier  # A deposed leader may not know a request.
+            pending = self._find_pending(request_ids, call)
+        if seconds and len(pending) == len(request_ids):
+            with self._changes.listen(request_ids, seconds, call.waker) as listener:
+                while len(pending) == len(request_ids) and not listener.has_expired:
+                    yield None
+                    pending = self._find_pending(request_ids, call)
+        finished = [each for each in request_ids if each not in pending]
         state = self._engine.state
-        rows = _find_members(state, request_id, call.view(state), is_single=is_single)
-        response = notices_pb2.WaitForGrantResponse(
-            allocations=[_describe(state, row) for row in rows[: validation.PAGE_MAX]],
-            truncated=len(rows) > validation.PAGE_MAX,
-            index=state.index,
-        )
-        if len(rows) == 1:
-            allocation_id = response.allocations[0].id
-            response.follow_id = self.follow_grant(call.principal, request.session, allocation_id)
+        view = call.view(state)
+        response = notices_pb2.WaitForGrantResponse(pending=not finished, index=state.index)
+        described = 0
+        for request_id in work.counted(finished, 50):
+            rows = _find_members(state, request_id, view, is_single=request_id in singles)
+            result = response if request.request_id else response.results.add(request_id=request_id)
+            result.allocations.extend(_describe(state, row) for row in rows[: validation.PAGE_MAX])
+            result.truncated = len(rows) > validation.PAGE_MAX
+            if len(rows) == 1:
+                allocation_id = result.allocations[0].id
+                result.follow_id = self.follow_grant(call.principal, request.session, allocation_id)
+            described += len(rows)
+            if described >= validation.PAGE_MAX:
+                break
         return response
 
     def follow_grant(self, principal: str, session: int, allocation_id: int) -> int:
@@ -120,11 +128,16 @@ class NoticesServicer:
             follow.held.pop(allocation_id, None)
             follow.listener.discard(allocation_id)
 
-    def _is_pending(self, request_id: int, call: Call) -> bool:
+    def _find_pending(self, request_ids: list[int], call: Call) -> dict[int, int]:
+        """Return the number of members of each request that is pending and visible."""
         state = self._engine.state
-        pending = state.queue.requests.get(request_id)
         view = call.view(state)
-        return pending is not None and (view is None or view.sees_request(pending.queued))
+        work.spend(len(request_ids))
+        return {
+            pending.queued.request_id: pending.queued.count
+            for pending in map(state.queue.requests.get, request_ids)
+            if pending is not None and (view is None or view.sees_request(pending.queued))
+        }
 
     def _find_changed(self, held: Mapping[int, int], call: Call) -> dict[int, int]:
         """Return the row of each changed allocation, or -1 if it has ended or is not visible."""
@@ -176,6 +189,19 @@ def _find_members(
 
 def _describe(state: State, row: int) -> types_pb2.Allocation:
     return allocation_to_proto(read_allocation(state, row))
+
+
+def _parse_request_ids(request: notices_pb2.WaitForGrantRequest) -> list[int]:
+    if not request.request_ids:
+        return [validation.required_id("request_id", request.request_id)]
+    if request.request_id:
+        raise InvalidRequest(
+            "request_ids", "cannot be combined with request_id", "set only one of them"
+        )
+    validation.max_items("request_ids", request.request_ids, WAITS_PER_CALL_MAX)
+    return [
+        validation.required_id("request_ids", each) for each in sorted(set(request.request_ids))
+    ]
 
 
 def _parse_wait(wait_ms: int) -> float:
