@@ -53,7 +53,7 @@ def find_shortage(command: Allocate, rejection: Rejection) -> Shortage | None:
 
 def scan_cost(state: State) -> int:
     """Estimate the work of `largest_holders`, in microseconds."""
-    return 200 + state.allocations.table.high_water // 20 + len(state.quotas.names)
+    return 450 + state.allocations.table.high_water // 20 + len(state.quotas.names)
 
 
 def largest_holders(

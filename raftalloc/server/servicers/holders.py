@@ -7,6 +7,7 @@ leader's time. Beyond it, a reply repeats the caller's last result, and is marke
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -23,6 +24,7 @@ from raftalloc.core.state.allocations.indexes import decode_labels
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.allocator_pb2 import AllocateResponse, ApplyResponse, ExplainResponse
+    from raftalloc.core.access.authority import Authority
     from raftalloc.core.access.scope import Scope
     from raftalloc.core.model.commands import CommandEnvelope
     from raftalloc.core.model.records import Outcome
@@ -92,7 +94,7 @@ class HolderFinder:
         self, state: State, shortage: Shortage, requester: str, call: Call
     ) -> types_pb2.Holders:
         """Return the holders that the caller may view. Do not modify the result."""
-        scope = call.authority.scope_of(VIEW)
+        scope = _view_scope(call.authority)
         view = None if scope.is_cluster_wide else TenantView(state, scope, call.principal)
         key = shortage, scope, call.principal if view else ""
         last = self._results.get(key)
@@ -132,6 +134,12 @@ def add_to_explanation(
             agent_id=requester if blocker.rule == "agent" else "",
         )
         explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
+
+
+@lru_cache(maxsize=RESULTS_MAX)
+def _view_scope(authority: Authority) -> Scope:
+    """Return what the caller may view, which can be less than where it may allocate."""
+    return authority.scope_of(VIEW)
 
 
 def _reason(reply: AllocateResponse) -> types_pb2.Rejection | None:

@@ -6,7 +6,7 @@ Every name of the other tenant contains `SECRET`, and its IDs are recorded as th
 import asyncio
 import json
 import re
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -29,12 +29,17 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.api.v1.ledger_pb2 import ReportRequest
+from raftalloc.client.batching.columns import pack
+from raftalloc.client.client import Client
+from raftalloc.client.handles.access import issue_token
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import RaftallocError
 from raftalloc.server.rpc import SERVICES
 from tests.marks import campaign
-from tests.server.auth.support import HOUR_MS, request, run
+from tests.server.auth.support import HOUR_MS, AuthHarness, request, run
 from tests.server.support.calls import call_rpc
+from tests.server.support.cluster import running_cluster
 from tools.support.choices import SeededRandom
 
 SECRET = "zq9"
@@ -311,6 +316,52 @@ def test_no_reply_reveals_the_other_tenant(seed):
             assert not (set(find_ids(reply)) - {queried_id}) & them.ids, (method, reply)
 
     run(scenario)
+
+
+@pytest.mark.slow
+def test_forwarded_and_batched_replies_name_only_visible_holders(tmp_path, free_ports):
+    async def scenario():
+        async with running_cluster(tmp_path, free_ports) as cluster, AsyncExitStack() as stack:
+            follower = (await cluster.followers())[0]
+            harness = AuthHarness(follower)
+            await harness.add_node("n1")
+            clients = {}
+            for name, cpu in ((THEIRS, 6_000), (MINE, 2_000)):
+                await harness.add_quota(name)
+                await harness.bind(name, "agent", quota=name)
+                token = await issue_token(harness.admin, name, HOUR_MS)
+                transport = GrpcTransport(follower.address, token=token.secret)
+                stack.push_async_callback(transport.close)
+                clients[name] = Client(transport=transport)
+                await clients[name].allocator.allocate(request(name, cpu))
+            everyone = (await harness.admin.allocator.allocate(request(MINE))).rejected.holders
+            assert len(everyone.agents) == 2
+            for name, client in clients.items():
+                for holders in await collect_holders(client.allocator, name):
+                    assert [each.agent_id for each in holders.agents] == [f"{name}-agent"]
+
+    asyncio.run(scenario())
+
+
+async def collect_holders(allocator, quota):
+    """Return the holders in every kind of reply that names them."""
+    pair = [request(quota), request(quota, wait_ms=HOUR_MS)]
+    batch = allocator_pb2.AllocateBatchRequest(requests=pair, largest_first=True)
+    found = []
+    for refused, waiting in (
+        [await allocator.allocate(each) for each in pair],
+        (await allocator.allocate_batch(batch)).responses,
+        [each.allocate for each in (await allocator.apply(pack(pair))).others],
+    ):
+        found += refused.rejected.holders, waiting.queued.why.holders
+    request_id = waiting.queued.request_id
+    question = allocator_pb2.ExplainRequest(request_id=request_id, without_estimate=True)
+    found.append((await allocator.explain(question)).holders)
+    await allocator.cancel(
+        allocator_pb2.CancelRequest(request_id=request_id, agent_id=f"{quota}-agent")
+    )
+    (at_end,) = (await allocator.get(allocator_pb2.GetRequest(id=request_id))).allocation.holders
+    return [*found, at_end]
 
 
 def test_check_finds_the_names_and_ids_that_an_administrator_sees():

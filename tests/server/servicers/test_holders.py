@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc import Rejected, SyncResourceManager
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, fleet_pb2, quotas_pb2
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.server.servicers import holders
 from raftalloc.server.servicers.allocator import AllocatorServicer
@@ -47,6 +47,19 @@ def test_exceeded_quota_names_only_the_holders_in_its_subtree():
         await hold(admin, "desk", "inside", 2_000)
         await hold(admin, "trading", "outside", 9_000)
         assert amounts(await refuse(admin, "risk", 1_000)) == [("inside", 2_000)]
+
+    run(scenario)
+
+
+def test_permission_to_allocate_does_not_reveal_holders():
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        role = {"name": "blind", "permissions": ["allocate"]}
+        await harness.admin.access.set_role(access_pb2.SetRoleRequest(role=role))
+        blind = await harness.as_principal("blind", "blind")
+        await hold(risk, "risk", "hidden", 2_000)
+        await hold(blind, "risk", "own", 1_000)
+        assert amounts(await refuse(blind, "risk")) == [("own", 1_000)]
 
     run(scenario)
 
