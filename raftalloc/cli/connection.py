@@ -27,7 +27,7 @@ from raftalloc.cli.option_groups import (
     with_flat_signature,
 )
 from raftalloc.cli.output import Exit
-from raftalloc.client.client import Client
+from raftalloc.client.client import Client, expect_cluster
 from raftalloc.config import clusters, discovery
 from raftalloc.config.discovery import FoundCluster, Source
 from raftalloc.errors import (
@@ -151,12 +151,14 @@ class Connection:
 
 def open_client(connection: Connection) -> Client:
     """Create a client, which connects on its first call."""
-    return Client(
+    client = Client(
         list(connection.endpoints),
         tls=connection.tls(),
         timeout=connection.timeout,
         stale=connection.stale,
     )
+    expect_cluster(client, partial(clusters.find_known_cluster, connection.endpoints))
+    return client
 
 
 async def cluster_now_ms(client: Client) -> int:

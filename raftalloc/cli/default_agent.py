@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.v1 import access_pb2
 from raftalloc.client.handles.own_quota import find_own_quota
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.errors import Forbidden, ReplicaFailed
 
 if TYPE_CHECKING:
@@ -69,11 +70,11 @@ async def use_own_agent(connection: Connection, client: Client, *requests: Agent
         return
     question = access_pb2.CanIRequest(permission="allocate", quota=DEFAULT_AGENT)
     for request in unnamed:
-        request.agent_id = agent
         question.pool = getattr(getattr(request, "terms", request), "pool", "")
         # Otherwise the server would derive a new type from the ID, or choose a tenant's quota.
         if not request.agent_type and (await client.access.can_i(question)).allowed:
             request.agent_type = DEFAULT_AGENT
+        request.agent_id = agent  # Last, so that a failed call can be repeated.
 
 
 async def send_as_caller(
@@ -81,16 +82,18 @@ async def send_as_caller(
     client: Client,
     request: AllocateRequest,
     send: Callable[[], Awaitable[Result]],
+    deadline: WaitDeadline | None = None,
 ) -> Result:
     """Apply `use_own_agent`, and send. For a server before 0.6.0, also find a tenant's quota."""
     is_default = request.agent_id == DEFAULT_AGENT
-    await use_own_agent(connection, client, request)
+    deadline = deadline or WaitDeadline(client, 0)
+    await deadline.read(lambda: use_own_agent(connection, client, request))
     try:
         return await send()
     except Forbidden:
         if request.agent_type or not is_default:
             raise
-        request.agent_type = await find_own_quota(client, DEFAULT_AGENT)
+        request.agent_type = await deadline.read(lambda: find_own_quota(client, DEFAULT_AGENT))
         if not request.agent_type:
             raise
     return await send()

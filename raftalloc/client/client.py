@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
+from raftalloc.client.rpc.outages import KnownCluster, Outages
 from raftalloc.client.rpc.refresh import MemberRefresher
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
@@ -187,6 +188,7 @@ class Client:
 
         An unreachable cluster delays this by at most a second, and its sessions expire instead.
         """
+        self._caller.outages.is_client_closed = True
         try:
             await self._write_batcher.close()
             await self._background_batcher.close()
@@ -220,6 +222,11 @@ def explain_outages(client: Client, find_remedy: Callable[[], str]) -> None:
     client._caller.find_outage_remedy = find_remedy
 
 
+def expect_cluster(client: Client, find_known: Callable[[], KnownCluster | None]) -> None:
+    """Let requests wait for a cluster that the user has started or joined, even before it has answered."""
+    client._caller.outages.find_known_cluster = find_known
+
+
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
     transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
     members = shared_members(tuple(addresses), tls)
@@ -233,7 +240,9 @@ def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) ->
 
     if tls is not None and not tls.certificate:
         # Leader hints name the ports that need a certificate, so rely on forwarding instead.
-        return Router(addresses, connect, loop_time, follows_hints=False)
+        return Router(
+            addresses, connect, loop_time, follows_hints=False, outages=Outages(members, loop_time)
+        )
     probe = LivenessProbe(connect, loop_time)
     router = Router(
         addresses,

@@ -11,6 +11,7 @@ from raftalloc.api.v1 import (
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unpin, uses_node
 from raftalloc.client.handles.session import discard_all
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
@@ -77,8 +78,8 @@ class AllocationMixin(ManagerBase):
 
         Keyword Args:
             agent_id: The agent that will hold the resources. Required.
-            wait: Duration to wait in the queue, or True for no limit. By default, the request does
-                not wait.
+            wait: Duration to wait for the grant, even through an outage or overload, or True for no
+                limit. By default, the request does not wait.
             lease_ttl: Defaults to 30 seconds; 0 turns the lease off.
             local: Use this machine's node, found by its `hostname` attribute.
             node_id: Use this node. Requires rules version 3.
@@ -210,8 +211,11 @@ class AllocationMixin(ManagerBase):
     ) -> Allocation:
         connection = self._connect()
         session = connection.background
+        deadline = WaitDeadline(session.client, message.wait_ms)
         is_pinned = options.get("local") and needs_node(message)
-        if is_pinned and not await session.call(uses_node(session.client, message)):
+        if is_pinned and not await session.call(
+            deadline.read(lambda: uses_node(session.client, message))
+        ):
             unpin(message)
         elif is_pinned and (hostname := connection.tracked_hostname):
             unpin(message)
@@ -219,7 +223,7 @@ class AllocationMixin(ManagerBase):
         if message.constraints and not (self._has_checked_rules or needs_node(message)):
             self._has_checked_rules = True
             await session.call(warn_of_ignored_constraints(session.client))
-        guard = SelfWaitGuard(session, message, is_decorated=is_decorated)
+        guard = SelfWaitGuard(session, message, is_decorated=is_decorated, deadline=deadline)
         try:
             allocation = await connection.thread.call(guard.acquire(), discard)
         except Rejected as error:

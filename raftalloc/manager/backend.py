@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from raftalloc.agent.offer import claim_machine
 from raftalloc.base.installation import require_complete
-from raftalloc.client.client import Client, explain_outages
+from raftalloc.client.client import Client, expect_cluster, explain_outages
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
@@ -133,6 +133,7 @@ class ClusterBackend:
             cluster.endpoints or (), tls=cluster.tls, timeout=timeout, token=cluster.token
         )
         explain_outages(client, self._adviser)
+        expect_cluster(client, lambda: clusters.find_known_cluster(cluster.endpoints or ()))
         return client
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.registry import UnboundLimiters
-from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.errors import Forbidden, InvalidRequest, Overloaded
 from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.manager.connection import Connection
 from raftalloc.manager.copies import Settings, export_settings, restore_copy
@@ -104,7 +104,8 @@ class ManagerBase(AsyncOnly):
         try:
             # An agent that only acquires and uses limiters then needs no other connection.
             session = (await asyncio.to_thread(self._connect)).background
-            with suppress(Forbidden):  # The cluster has answered; a node may not read.
+            # The cluster has answered, even if it is busy or the caller is a node that may not read.
+            with suppress(Forbidden, Overloaded):
                 await session.call(session.client.usage.utilization())
         except BaseException:
             await self.close()

@@ -133,6 +133,8 @@ class Connection:
     async def _close_background(self) -> None:
         """Close the background session, and free the idempotency sessions of the other loops."""
         clients = [session.client for session in list(self._sessions.values())]
+        for client in clients:
+            client._caller.outages.is_client_closed = True  # Its requests stop trying to join.
         try:
             await close_sessions(clients, through=self.background.client)
         finally:

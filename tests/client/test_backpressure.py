@@ -56,10 +56,26 @@ def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
     with pytest.raises(Overloaded) as caught:
         cluster.write()
     gaps = [round(later - earlier, 6) for earlier, later in pairwise(cluster.times)]
-    factors = [gap / min(0.4 * 2**number, 2) for number, gap in enumerate(gaps)]
+    factors = [gap / min(0.4 * 2**number, 2) for number, gap in enumerate(gaps[:3])]
     assert 1 <= min(factors) < max(factors) <= 2
-    assert cluster.elapsed == pytest.approx(10)
+    assert min(gaps) >= 0.4
+    assert 9.6 <= cluster.elapsed <= 10
     assert caught.value.retry_after == 0.4
+
+
+def test_a_call_without_time_for_the_retry_delay_fails_at_once():
+    cluster = Cluster(lambda *_: Overloaded("full", retry_after=30))
+    with pytest.raises(Overloaded):
+        cluster.write()
+    assert cluster.elapsed == 0
+
+
+def test_attempts_slow_down_only_in_a_long_outage():
+    cluster = Cluster(lambda now, _: Unavailable("refused") if now < 30 else None)
+    cluster.write(60)
+    gaps = [(earlier, later - earlier) for earlier, later in pairwise(cluster.times)]
+    assert max(gap for at, gap in gaps if at < 2) <= 0.25
+    assert min(gap for at, gap in gaps if at > 10) >= 0.5
 
 
 def test_shed_batches_do_not_open_more_sessions_while_they_wait():

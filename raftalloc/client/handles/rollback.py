@@ -121,9 +121,7 @@ class Rollbacks:
         except Rejected as error:
             if error.code == KEY_EXPIRED:
                 raise _forgotten() from error
-        receipt.is_unknown = False
-        if receipt.unpin is not None:
-            receipt.unpin()
+        receipt.settle(receipt.response)
 
     async def _fence(self, write: Any) -> None:
         """Use up a write's sequence number, so that repeating it can only replay an outcome.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -18,11 +19,11 @@ from raftalloc.client.handles.holders import record_own
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.monitor import AllocationMonitor
 from raftalloc.client.handles.rollback import Rollbacks, wait_for_rollbacks
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.receipts import Receipt, Sender
-from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.throttle.registry import LimiterRegistry
-from raftalloc.errors import Rejected
+from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Coroutine, Iterable, Sequence
@@ -79,12 +80,14 @@ class Session:
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None = None,
         on_queued: OnQueued | None = None,
+        deadline: WaitDeadline | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        decision = await self._decide(request, sent, on_queued, names_deadlock=False)
+        deadline = deadline or WaitDeadline(self.client, request.wait_ms)
+        decision = await self._decide(request, sent, on_queued, deadline, names_deadlock=False)
         allocation = self._to_handle(decision)
         try:
-            await allocation._read_cards()
+            await _read_cards(allocation, deadline)
         except BaseException:
             await discard(allocation)
             raise
@@ -104,16 +107,14 @@ class Session:
         """Submit requests as one batch for the server to order, and return their handles."""
         message = allocator_pb2.AllocateBatchRequest(requests=requests, largest_first=True)
         receipts = [Receipt() for _ in requests]
-
-        async def send() -> None:
-            batch = await self.client.allocator.allocate_batch(message, _receipts=receipts)
-            for receipt, response in zip(receipts, batch.responses, strict=True):
-                receipt.response = response
+        deadline = WaitDeadline(self.client, min(each.wait_ms for each in requests))
 
         # Sent on first use, when every request is ready to roll itself back if cancelled.
         @cache
         def start_sender() -> Sender:
-            task = asyncio.create_task(send())
+            task = asyncio.create_task(
+                self._acquirer.submitter.submit_batch(message, receipts, deadline)
+            )
             # Once the callers are cancelled, nothing else retrieves a failure.
             task.add_done_callback(lambda _: task.cancelled() or task.exception())
             return Sender(task, len(receipts))
@@ -155,16 +156,24 @@ class Session:
             raise
 
     async def acquire(
-        self, request: allocator_pb2.AllocateRequest, on_queued: OnQueued | None = None
+        self,
+        request: allocator_pb2.AllocateRequest,
+        on_queued: OnQueued | None = None,
+        deadline: WaitDeadline | None = None,
     ) -> Allocation:
-        """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing."""
-        decision = await self._decide_with_lease(request, on_queued)
+        """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing.
+
+        Pass `deadline` if the request's wait began with earlier calls.
+        """
+        deadline = deadline or WaitDeadline(self.client, request.wait_ms)
+        decision = await self._decide_with_lease(request, on_queued, deadline)
         allocation = self._to_handle(decision)
         try:
             _check_grant(request, decision)
             if decision.replayed and request.lease_ttl_ms:
-                await allocation.renew()  # The first attempt's lease may be about to expire.
-            await allocation._read_cards()
+                # The first attempt's lease may be about to expire.
+                await deadline.read(allocation.renew)
+            await _read_cards(allocation, deadline)
         except Rejected:
             await discard(allocation, CLEANUP_TIMEOUT_S)
             raise
@@ -205,25 +214,30 @@ class Session:
             await self.client.close()
 
     async def _decide_with_lease(
-        self, request: allocator_pb2.AllocateRequest, on_queued: OnQueued | None
+        self,
+        request: allocator_pb2.AllocateRequest,
+        on_queued: OnQueued | None,
+        deadline: WaitDeadline,
     ) -> Decision:
         """Wait under the request's lease, and queue again if it lapsed, as after a suspend."""
         request.renews_wait = bool(request.wait_ms and request.lease_ttl_ms)
-        deadline = loop_time() + request.wait_ms / 1000
         waited = 0.0
         warning = None
         if request.wait_ms and nesting.enclosing_tokens():
             warning = asyncio.create_task(nesting.warn_of_deadlock(self.client, request))
         try:
             while True:
-                decision = await self._decide(request, None, on_queued, names_deadlock=True)
-                has_lapsed = decision.refusal and decision.refusal.code == LEASE_EXPIRED
-                if not has_lapsed or request.idempotency.key:
+                decision = await self._decide(
+                    request, None, on_queued, deadline, names_deadlock=True
+                )
+                was_pending = decision.refusal and decision.refusal.code == LEASE_EXPIRED
+                may_repeat = (was_pending or deadline.remaining_s) and not request.idempotency.key
+                if not (decision.has_lapsed and may_repeat):
                     return (
                         replace(decision, waited=decision.waited + waited) if waited else decision
                     )
                 waited += decision.waited
-                request.wait_ms = max(1, round((deadline - loop_time()) * 1000))
+                request.wait_ms = max(1, round(deadline.remaining_s * 1000))
         finally:
             if warning is not None:
                 warning.cancel()
@@ -233,6 +247,7 @@ class Session:
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None,
         on_queued: OnQueued | None,
+        deadline: WaitDeadline,
         names_deadlock: bool,
     ) -> Decision:
         task = asyncio.current_task()
@@ -240,7 +255,7 @@ class Session:
         if self.thread is not None:  # On any other loop, the task is the application's.
             self._pending.add(task)
         try:
-            decision = await self._acquirer.acquire(request, sent, on_queued)
+            decision = await self._acquirer.acquire(request, sent, on_queued, deadline)
         finally:
             self._pending.discard(task)
         refusal = decision.refusal
@@ -252,6 +267,19 @@ class Session:
         ):
             return replace(decision, refusal=deadlock)
         return decision
+
+
+async def _read_cards(allocation: Allocation, deadline: WaitDeadline) -> None:
+    """Read a grant's GPUs. If that fails for the whole wait, the handle raises when they are needed."""
+
+    async def attempt(_timeout: float | None) -> None:
+        await allocation._read_cards()
+        for tracker in allocation._trackers:
+            _ = tracker.cards
+
+    if any(tracker.message.devices for tracker in allocation._trackers):
+        with suppress(RaftallocError):
+            await deadline.retry(attempt)
 
 
 def _check_grant(request: allocator_pb2.AllocateRequest, decision: Decision) -> None:

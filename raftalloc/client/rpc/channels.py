@@ -104,6 +104,9 @@ class WrongName(Unavailable):
 class Untrusted(Unavailable):
     """The server is reachable, but a certificate was rejected or only one side uses TLS."""
 
+    is_certain = True
+    """False if the server only closed the connection, as it also does at its limit or when it stops."""
+
 
 class ClientCredentials(PemReloader):
     """A client's TLS files. A replacement that no replica would accept is not adopted."""
@@ -236,6 +239,23 @@ class SecureChannels:
         """Replace a channel whose connection has gone silent, which gRPC notices much later."""
         if dead is self._current and not self.renew():
             self.adopt(self.dial(), replacing=dead)
+
+    def drop(self, refused: Channel) -> None:
+        """Close a channel, so that it stops redialling. The next call opens another."""
+        if refused is self._current:
+            self._retire(self._renewed)
+            self._retire(refused)
+            self._current = self._renewed = None
+
+    def is_open(self) -> bool:
+        """Return whether there is a connection, without opening one."""
+        return (
+            self._current is not None
+            and self._current.raw.get_state() is grpc.ChannelConnectivity.READY
+        )
+
+    def has_faulty_certificate(self) -> bool:
+        return isinstance(self._files, ClientCredentials) and bool(self._files.diagnose())
 
     def dial(self) -> Channel:
         """Open a channel with a connection of its own. Unless adopted, it closes after its `with` block."""

@@ -12,7 +12,8 @@ The queries are frequent at first, when a failover is likely to complete, and th
 some calls are simply long. The periodic check runs only while calls or streams are in flight.
 
 Only a busy client queries early. A cluster can have thousands of others, whose queries and new
-connections would turn a short delay into an overload.
+connections would turn a short delay into an overload. They query one peer at a time, and later still while
+they are connecting or the replica is slow.
 """
 
 from __future__ import annotations
@@ -44,6 +45,10 @@ PROBE_AFTER_S: Final = 0.15
 """The shortest failover, with the default Raft timeouts, from a host that has gone silent."""
 PATIENT_PROBE_AFTER_S: Final = 0.75
 """Just over the longest such failover."""
+FIRST_PROBE_AFTER_S: Final = 3.0
+"""The same before a replica's first response, and at most: new clients queue for their handshakes."""
+SLOW_RESPONSE_FACTOR: Final = 8
+PATIENT_PROBE_TIMEOUT_S: Final = 2.0
 PATIENT_INTERVAL_FRACTION: Final = 1.0
 PATIENT_INTERVAL_S_MAX: Final = 2.0
 BUSY_CALLS: Final = 8
@@ -75,6 +80,9 @@ class LivenessProbe:
         self._call_times: deque[float] = deque(maxlen=BUSY_CALLS)
         self._stream_reads: dict[str, dict[asyncio.Timeout, float]] = {}
         self._last_response_at: dict[str, float] = {}
+        self._response_s: dict[str, float] = {}
+        """A decaying maximum of each replica's response times."""
+        self._peer_turn = 0
         self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Queries in flight, by (silent replica, queried replica)."""
         self._next_probe_at: dict[str, float] = {}
@@ -109,7 +117,13 @@ class LivenessProbe:
                 waits[scope] = self._now()
                 self._schedule_check()
                 try:
-                    return await start()
+                    response = await start()
+                    if calls is self._patient and not (is_stream or is_background):
+                        earlier_s = self._response_s.get(address, 0.0)
+                        self._response_s[address] = max(self._now() - waits[scope], earlier_s / 2)
+                    elif not is_stream:
+                        self._response_s[address] = 0.0
+                    return response
                 finally:
                     del waits[scope]
                     if not scope.expired():
@@ -127,6 +141,7 @@ class LivenessProbe:
             self._patient,
             self._stream_reads,
             self._last_response_at,
+            self._response_s,
             self._next_probe_at,
         ):
             by_address.pop(address, None)
@@ -157,7 +172,7 @@ class LivenessProbe:
         due_times = []
         for by_address, limit_s, probe in (
             (self._in_flight, PROBE_AFTER_S, self._probe_peers),
-            (self._patient, PATIENT_PROBE_AFTER_S, self._probe_peers),
+            (self._patient, PATIENT_PROBE_AFTER_S, self._probe_one_peer),
             (self._stream_reads, STREAM_IDLE_S, self._probe_stream),
         ):
             for address, waits in by_address.items():
@@ -165,6 +180,11 @@ class LivenessProbe:
                     continue
                 since = max(next(iter(waits.values())), self._last_response_at.get(address, 0.0))
                 due_at = max(since + limit_s, self._next_probe_at.get(address, 0.0))
+                if by_address is self._patient:
+                    usual_s = self._response_s.get(address, FIRST_PROBE_AFTER_S)
+                    due_at = max(
+                        due_at, since + min(SLOW_RESPONSE_FACTOR * usual_s, FIRST_PROBE_AFTER_S)
+                    )
                 if now >= due_at:
                     probe(address)
                     interval_s = min(PROBE_INTERVAL_FRACTION * (now - since), PROBE_INTERVAL_S_MAX)
@@ -187,7 +207,16 @@ class LivenessProbe:
         assert self._router is not None
         for peer in self._router.addresses:
             if peer != silent:
-                self._start_query(silent, peer, partial(self._ask_peer, peer))
+                self._start_query(silent, peer, partial(self._ask_peer, peer, PROBE_TIMEOUT_S))
+
+    def _probe_one_peer(self, silent: str) -> None:
+        """Query the same peer for as long as it names a leader, preferring one that is connected."""
+        assert self._router is not None
+        peers = [each for each in self._router.addresses if each != silent]
+        if peers and not any((silent, each) in self._probes for each in peers):
+            peers.sort(key=lambda each: each not in self._response_s)
+            peer = peers[self._peer_turn % len(peers)]
+            self._start_query(silent, peer, partial(self._ask_peer, peer, PATIENT_PROBE_TIMEOUT_S))
 
     def _start_query(
         self, silent: str, queried: str, ask: Callable[[str], Coroutine[Any, Any, None]]
@@ -205,17 +234,18 @@ class LivenessProbe:
         else:
             self._probe_peers(address)
 
-    async def _ask_peer(self, peer: str, silent: str) -> None:
+    async def _ask_peer(self, peer: str, timeout: float, silent: str) -> None:
         """Abort calls to the silent replica if the peer reports a different leader."""
         assert self._router is not None
         asked_at = self._now()
-        leader = await self._query_leader(peer)
+        leader = await self._query_leader(peer, timeout)
+        self._peer_turn += not leader
         if leader not in ("", silent) and self._last_response_at.get(silent, 0.0) <= asked_at:
             self._router.record_failure(silent)
             self._router.set_leader(leader)
             self._abort_calls(silent)
 
-    async def _query_leader(self, address: str, timeout: float = PROBE_TIMEOUT_S) -> str:
+    async def _query_leader(self, address: str, timeout: float) -> str:
         """Return the leader address known to a replica; empty if unknown, outdated or unreachable."""
         leave_trace()
         assert self._router is not None

@@ -25,12 +25,14 @@ class Members:
     Attributes:
         addresses: Empty until a replica has announced the members or named a leader.
         direct_endpoints: The configured endpoints that are or were members. Any other may be a load balancer.
+        was_reached: Whether a replica has ever answered.
     """
 
     def __init__(self, endpoints: Iterable[str] = ()) -> None:
         self._endpoints = frozenset(endpoints)
         self.addresses: tuple[str, ...] = ()
         self.direct_endpoints: frozenset[str] = frozenset()
+        self.was_reached = False
 
     def replace(self, addresses: Iterable[str]) -> None:
         """Adopt a replica's announcement, except for malformed addresses."""

@@ -101,7 +101,7 @@ class CallStream:
         self._cancelled: list[int] = []
         self._is_retired = self._is_unsupported = self._is_ping_due = False
         self._opened = asyncio.Event()
-        self._error: grpc.aio.AioRpcError | None = None
+        self.error: grpc.aio.AioRpcError | None = None
         self._on_dead = on_dead
         self._on_members = on_members
         self._pinger = Pinger(self._ping, self._abandon)
@@ -126,7 +126,7 @@ class CallStream:
         except TimeoutError:
             raise _rpc_error(grpc.StatusCode.UNAVAILABLE, "failed to connect in time") from None
         if self._is_retired and not self._is_unsupported:
-            raise self._error or _rpc_error(grpc.StatusCode.CANCELLED, "the stream has ended")
+            raise self.error or _rpc_error(grpc.StatusCode.CANCELLED, "the stream has ended")
 
     async def call(
         self,
@@ -221,7 +221,7 @@ class CallStream:
                 self._is_retired = self._is_unsupported = True
                 self.reopen_at = self._loop.time() + REOPEN_UNSUPPORTED_S
                 return
-            self._error = error
+            self.error = error
             self._fail_sent(error.details() or error.code().name)
         except asyncio.CancelledError:
             if self.task.cancelling():  # The client is closing, which cancels unary RPCs too.

@@ -35,6 +35,13 @@ class Receipt:
     unpin: Callable[[], None] | None = None
     """Lets the cluster drop an outcome that was unknown."""
 
+    def settle(self, response: Any) -> None:
+        """Record the outcome, which the cluster may then drop."""
+        self.response = response
+        self.is_unknown = False
+        if self.unpin is not None:
+            self.unpin()
+
     def stop_sending(self) -> concurrent.futures.Future[None]:
         """Cancel the sender once none of its writes is wanted. Return a future for the sender's end."""
         ended: concurrent.futures.Future[None] = concurrent.futures.Future()

@@ -1,8 +1,8 @@
-"""Leave a replica that cannot serve, where one address leads to several.
+"""Replace a connection that is dead, or that a load balancer has led to a replica that cannot serve.
 
-A load balancer keeps established connections when a health check fails, so only a new connection
-reaches another replica. After a refusal or a silence, the client checks the health of its connection.
-If that fails, it opens a second one and checks that too.
+A firewall drops idle connections silently, and a load balancer keeps established ones when a health check
+fails. After a refusal or a silence, the client checks the health of its connection. If that fails, it opens
+a second one and checks that too. Where the address is that of one replica, any answer counts as serving.
 
 Invariant: the connection changes only from a replica that is not serving to one that is. An outage of
 the whole cluster, or a call that is merely long, therefore interrupts nothing.
@@ -20,11 +20,15 @@ from raftalloc.client.rpc.jitter import jitter
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.client.rpc.channels import Channel, SecureChannels
 
 CHECK_AFTER_S: Final = 0.75
 """Just over the longest failover with the default Raft timeouts."""
 HEALTH_TIMEOUT_S: Final = 0.5
+DIRECT_HEALTH_TIMEOUT_S: Final = 2.0
+"""A silent replica is more often busy than cut off, and handshakes would add to its load."""
 DIAL_TIMEOUT_S_MIN: Final = 1.0
 DIAL_TIMEOUT_S_MAX: Final = 4.0
 """The timeout and the pause after it double, because every client redials during an outage."""
@@ -36,7 +40,8 @@ _SERVING: Final = b"\x08\x01"
 class Redialer:
     """Watches the calls to one address. Use it as a context manager around each wait for a response."""
 
-    def __init__(self, channels: SecureChannels) -> None:
+    def __init__(self, channels: SecureChannels, may_be_balanced: Callable[[], bool]) -> None:
+        self._may_be_balanced = may_be_balanced
         self._channels = channels
         self._waiting = 0
         self._has_response = False
@@ -74,7 +79,7 @@ class Redialer:
     def _on_timer(self) -> None:
         self._timer = None
         if self._has_refusal or (self._waiting and not self._has_response):
-            self._has_refusal = False
+            self._has_refusal = self._has_response = False
             self._task = asyncio.create_task(self._check(), name="redial")
             self._task.add_done_callback(self._on_checked)
         elif self._waiting:
@@ -90,20 +95,30 @@ class Redialer:
         timeout_s = self._dial_timeout_s
         if await self._ensure_serving(timeout_s):
             self._dial_timeout_s = DIAL_TIMEOUT_S_MIN
+            if not self._may_be_balanced():
+                await asyncio.sleep(DIRECT_HEALTH_TIMEOUT_S)
         else:
             self._dial_timeout_s = min(2 * timeout_s, DIAL_TIMEOUT_S_MAX)
             await asyncio.sleep((timeout_s - DIAL_TIMEOUT_S_MIN) * jitter())
 
     async def _ensure_serving(self, dial_timeout_s: float) -> bool:
         """Switch to a new connection if only that is serving. Return whether either is."""
+        is_direct = not self._may_be_balanced()
+        if is_direct and not self._channels.is_open():  # The next call dials anyway.
+            return False
         with self._channels.current() as current:
-            health = asyncio.create_task(_is_serving(current, None), name="redial-health")
+            health = asyncio.create_task(
+                _is_serving(current, None, is_direct), name="redial-health"
+            )
             try:
-                await asyncio.wait([health], timeout=HEALTH_TIMEOUT_S)
+                timeout_s = DIRECT_HEALTH_TIMEOUT_S if is_direct else HEALTH_TIMEOUT_S
+                await asyncio.wait([health], timeout=timeout_s)
                 if health.done() and health.result():
                     return True
+                if is_direct and (health.done() or self._has_response):
+                    return self._has_response
                 with self._channels.dial() as spare:
-                    is_spare_serving = await _is_serving(spare, dial_timeout_s)
+                    is_spare_serving = await _is_serving(spare, dial_timeout_s, is_direct)
                     if health.done() and health.result():  # The replica was only slow.
                         return True
                     if is_spare_serving:
@@ -115,7 +130,8 @@ class Redialer:
                 health.cancel()
 
 
-async def _is_serving(channel: Channel, timeout_s: float | None) -> bool:
+async def _is_serving(channel: Channel, timeout_s: float | None, is_direct: bool) -> bool:
     with contextlib.suppress(grpc.aio.AioRpcError):
-        return await channel.unary(_HEALTH_CHECK)(b"", timeout=timeout_s) == _SERVING
+        status = await channel.unary(_HEALTH_CHECK)(b"", timeout=timeout_s)
+        return is_direct or status == _SERVING
     return False

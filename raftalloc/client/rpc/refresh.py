@@ -54,4 +54,4 @@ class MemberRefresher:
             candidates = self._router.candidates
             address = candidates[attempt % len(candidates)]
             self._router.transport(address)
-            self._transports[address].request_members()
+            await self._transports[address].request_members()

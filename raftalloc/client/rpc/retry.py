@@ -10,7 +10,8 @@ applied, only a response for the same idempotency can settle the outcome. A writ
 (`KEY_EXPIRED`) therefore moves to a new session only if none of its attempts can have been applied.
 
 The first round of endpoints has no delay. Later attempts use exponential backoff with jitter, from
-`BACKOFF_S` to `BACKOFF_S_MAX`, or wait for the retry delay of an overloaded replica.
+`BACKOFF_S` to `BACKOFF_S_MAX`, or more in a long outage. After a refusal by an overloaded replica they
+wait for its retry delay, and a call without the time for that fails at once.
 
 A call rides out any outage shorter than its timeout. It fails early if the replicas report that
 they have already been without a leader for longer than that.
@@ -50,6 +51,7 @@ from raftalloc.client.rpc.status import (
     TARGET,
     UNHURRIED_DELAY_S,
     OtherCluster,
+    Reconnected,
     UnknownMethod,
 )
 from raftalloc.errors import (
@@ -77,6 +79,9 @@ Request = TypeVar("Request", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
+OUTAGE_BACKOFF_FRACTION: Final = 0.1
+"""The backoff can grow to this fraction of the outage so far, and of the time that the call has left."""
+OUTAGE_BACKOFF_S_MAX: Final = 1.0
 OVERLOAD_BACKOFF_S_MAX: Final = 2.0
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
@@ -139,6 +144,7 @@ class Caller:
         """
         self._stale = stale
         self._router = router
+        self.outages = router.outages
         self._timeout = check_timeout(timeout)
         self._attempt_timeout = check_timeout(attempt_timeout)
         self.sessions = SessionPool(self._open_session, loop_time)
@@ -445,9 +451,13 @@ class Caller:
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
                     await asyncio.gather(*closings, return_exceptions=True)
 
-    async def backoff(self, count: int) -> None:
+    async def backoff(self, count: int, deadline: float = float("inf")) -> None:
         """Sleep before retry number `count` (zero-based), with exponential backoff and jitter."""
-        delay_s = min(BACKOFF_S * (1 << min(count, 10)), BACKOFF_S_MAX)
+        horizon_s = min(self.outages.duration_s, deadline - loop_time())
+        longest_s = min(OUTAGE_BACKOFF_FRACTION * horizon_s, OUTAGE_BACKOFF_S_MAX)
+        delay_s = max(
+            min(BACKOFF_S * (1 << min(count, 10)), BACKOFF_S_MAX), longest_s if count else 0
+        )
         await asyncio.sleep(delay_s * (0.5 + 0.5 * jitter()))
 
     async def wait_to_retry(self, error: RaftallocError, count: int, deadline: float) -> None:
@@ -458,9 +468,11 @@ class Caller:
         if isinstance(error, Overloaded) and error.retry_after:
             delay_s = min(error.retry_after * (1 << min(count, 10)), OVERLOAD_BACKOFF_S_MAX)
             delay_s = max(delay_s, error.retry_after) * (1 + jitter())
-            await asyncio.sleep(min(delay_s, deadline - loop_time()))
+            # Leave the retry at least half of the time that the required delay leaves.
+            remaining_s = deadline - loop_time()
+            await asyncio.sleep(min(delay_s, (error.retry_after + remaining_s) / 2, remaining_s))
         else:
-            await self.backoff(count)
+            await self.backoff(count, deadline)
 
     def record_failure(self, address: str, error: RaftallocError) -> None:
         """Count a failed attempt and update routing.
@@ -468,13 +480,14 @@ class Caller:
         Raises `Unauthenticated` if every address leads to another cluster.
         """
         self.faults += 1
+        self.outages.record_failure(address, error)
         if isinstance(error, OtherCluster) and self._router.record_other_cluster(address):
             raise Unauthenticated(str(error)) from error
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
-        else:
+        elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
 
     async def _call_with_retries(
@@ -552,6 +565,8 @@ class Caller:
         if _confirm_outage(state, error) and state.attempts >= round_size:
             raise self._exhausted_error(state, "the cluster has no quorum; ") from error
         if isinstance(error, Overloaded):
+            if loop_time() + error.retry_after >= state.deadline:
+                raise self._exhausted_error(state) from error
             state.sheds += bool(error.retry_after)
             if state.is_write and state.sheds == state.attempts:
                 raise _Shed(error)
@@ -564,7 +579,7 @@ class Caller:
                 )
                 await asyncio.sleep(min(pause_s, state.deadline - loop_time()))
             else:
-                await self.backoff(count)
+                await self.backoff(count, state.deadline)
 
     def with_remedy(self, message: str) -> str:
         """Add the remedy for an outage, if one is known, to the message of a failed call."""

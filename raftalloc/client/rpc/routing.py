@@ -15,6 +15,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.rpc.members import Members, is_endpoint
+from raftalloc.client.rpc.outages import Outages
 from raftalloc.client.rpc.status import LEADER
 from raftalloc.errors import InvalidRequest
 
@@ -44,6 +45,7 @@ class Router:
         follows_hints: bool = True,
         is_connected: Callable[[str], bool] = lambda _: True,
         members: Members | None = None,
+        outages: Outages | None = None,
     ) -> None:
         """Take addresses in preference order, a transport factory and a monotonic clock.
 
@@ -59,6 +61,7 @@ class Router:
         self._follows_hints = follows_hints
         self._is_connected = is_connected
         self._members = members or Members(endpoints)
+        self.outages = outages or Outages(self._members, now)
         self._seen_members: tuple[str, ...] = ()
         self._transports: dict[str, Transport] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -159,6 +162,7 @@ class Router:
     def record_response(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
         """Mark the address healthy and apply the leader hint in the trailing metadata."""
         self._avoid_until.pop(address, None)
+        self.outages.record_response()
         leader = trailing.get(LEADER)
         if isinstance(leader, str) and leader:
             self.set_leader(leader)

@@ -48,6 +48,10 @@ class UnknownMethod(ReplicaFailed):
     """The replica runs an older version that does not implement this RPC."""
 
 
+class Reconnected(OutcomeUnknown):
+    """The call's connection was dead, and a working one to the same address has replaced it."""
+
+
 class OtherCluster(Unavailable):
     """The replica belongs to another cluster than the client's certificate, but trusts its CA."""
 
@@ -151,11 +155,15 @@ def from_row_failure(failure: allocator_pb2.Failure, address: str) -> RaftallocE
     return _SIMPLE_ERRORS.get(failure.error, ReplicaFailed)(f"{address}: {failure.message}")
 
 
+def is_connection_refused(details: str) -> bool:
+    return (
+        details.startswith("failed to connect to all addresses") and "Connection refused" in details
+    )
+
+
 def _shorten_details(text: str) -> str:
     """Shorten gRPC's verbose text for a refused connection."""
-    if text.startswith("failed to connect to all addresses") and "Connection refused" in text:
-        return "connection refused"
-    return text
+    return "connection refused" if is_connection_refused(text) else text
 
 
 def _is_response_too_large(text: str, trailing: Trailing) -> bool:

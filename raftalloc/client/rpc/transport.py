@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -17,6 +17,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
+from raftalloc.client.rpc.closed_port import ClosedPort
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import Redialer
 from raftalloc.client.rpc.status import (
@@ -24,7 +25,9 @@ from raftalloc.client.rpc.status import (
     ERROR,
     PING_AFTER,
     UNHURRIED_DELAY_S,
+    Reconnected,
     from_rpc_error,
+    is_connection_refused,
     parse_trailers,
 )
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
@@ -124,7 +127,7 @@ class GrpcTransport:
         """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica.
 
         `token` defaults to `RAFTALLOC_TOKEN`. Pass "" to send none. With `members`, the transport keeps
-        them current, and redials an address that may be a load balancer.
+        them current, and replaces a connection that is dead or leads to a replica that cannot serve.
         """
         token = resolve_token(token)
         if token and tls is None:
@@ -135,7 +138,8 @@ class GrpcTransport:
         self._members = members
         self.on_members_lost: Callable[[], None] = lambda: None
         """Called when a stream that announced the members has ended."""
-        self._redialer = Redialer(self._channels)
+        self._redialer = Redialer(self._channels, lambda: self._may_be_balanced)
+        self._closed_port: ClosedPort | None = None
         self._streams: list[CallStream] = []
         """The current stream comes last. The others are finishing their calls."""
         self._channel: Channel | None = None
@@ -160,13 +164,15 @@ class GrpcTransport:
         ping_after = float(options.get(PING_AFTER, 0))
         # A long poll has pings instead, and the renewal of a long lease can wait for its timeout.
         is_patient = ping_after or float(options.get(DELAY, 0)) >= UNHURRIED_DELAY_S
+        if self._closed_port is not None:
+            await self._check_port()
         while result is None:
             with self._get_channel() as channel:
                 try:
                     if ping_after:
                         self._open_stream(channel, at_once=True)
                         await self._streams[-1].wait_open(min(2 * ping_after, OPEN_TIMEOUT_S))
-                    with _UNWATCHED if is_patient else self._watch():
+                    with _UNWATCHED if is_patient or self._members is None else self._redialer:
                         if self._streams and is_multiplexed(method):
                             result = await self._streams[-1].call(
                                 method, data, deadline - now(), metadata
@@ -179,7 +185,9 @@ class GrpcTransport:
                     self._raise_if_abandoned(channel)
                     raise
                 except grpc.aio.AioRpcError as error:
-                    is_renewed = self._channels.recover(channel, error)
+                    if error.code() is grpc.StatusCode.CANCELLED:
+                        self._raise_if_abandoned(channel)
+                    is_renewed = self._recover(channel, error)
                     converted = self._convert_error(error)
                     # Neither error leaves an effect, so the new certificate can repeat any call.
                     if is_renewed and ping_after:  # Its caller repeats a long poll.
@@ -220,6 +228,8 @@ class GrpcTransport:
             self._streams.append(stream)
 
     def _on_stream_end(self, stream: CallStream) -> None:
+        if stream.error is not None:
+            self._drop_if_refused(stream.channel, stream.error)
         # A cancelled task means a shutdown, unless the connection was found dead.
         is_shutdown = self._closed or (stream.task.cancelled() and not stream.is_dead)
         if stream.has_announced_members and not is_shutdown:
@@ -230,9 +240,34 @@ class GrpcTransport:
         """Whether an open stream has announced the members, and so will announce changes."""
         return any(each.has_announced_members and not each.task.done() for each in self._streams)
 
-    def request_members(self) -> None:
+    async def request_members(self) -> None:
         """Open a stream without a call."""
-        self._open_stream(self._get_channel())
+        with suppress(Unavailable):
+            await self._check_port()
+            self._open_stream(self._get_channel())
+
+    async def _check_port(self) -> None:
+        """Raise Unavailable if the address still refuses connections."""
+        port = self._closed_port
+        if port is not None and not self._channels.is_open() and await port.is_still_closed():
+            if self._channel is not None and not self._channels.is_open():
+                self._channels.drop(self._channel)  # `is_connected` may have opened another.
+            raise Unavailable(f"{self.address}: connection refused")
+        if self._closed and port is not None:
+            raise Unavailable("not sent: the client is closed")
+        self._closed_port = None
+
+    def _recover(self, channel: Channel, error: grpc.aio.AioRpcError) -> bool:
+        """Replace a failed channel if that helps, and return whether its TLS files were outdated."""
+        is_renewed = self._channels.recover(channel, error)
+        self._drop_if_refused(channel, error)
+        return is_renewed
+
+    def _drop_if_refused(self, channel: Channel, error: grpc.aio.AioRpcError) -> None:
+        is_current = channel is self._channel and not self._channels.is_open()
+        if is_current and is_connection_refused(error.details() or ""):
+            self._channels.drop(channel)
+            self._closed_port = self._closed_port or ClosedPort(self.address)
 
     def _on_members(self, addresses: Sequence[str]) -> None:
         if self._members is not None:
@@ -242,14 +277,11 @@ class GrpcTransport:
     def _may_be_balanced(self) -> bool:
         return self._members is not None and not self._members.is_replica(self.address)
 
-    def _watch(self) -> AbstractContextManager[None]:
-        return self._redialer if self._may_be_balanced else _UNWATCHED
-
     def _raise_if_abandoned(self, channel: Channel) -> None:
         """Tell a call that `Channel.abandon` has cancelled from a cancellation of the caller."""
         task = asyncio.current_task()
         if channel.is_abandoned and task is not None and not task.cancelling():
-            raise OutcomeUnknown(f"{self.address}: the connection is not responding") from None
+            raise Reconnected(f"{self.address}: the connection is not responding") from None
 
     async def stream(
         self,
@@ -261,6 +293,7 @@ class GrpcTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of a server-streaming call."""
+        await self._check_port()
         channel = self._get_channel()
         send = channel.raw.unary_stream(
             method,
@@ -285,6 +318,7 @@ class GrpcTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of a bidirectional call."""
+        await self._check_port()
         channel = self._get_channel()
         send = channel.raw.stream_stream(
             method,
@@ -307,7 +341,8 @@ class GrpcTransport:
         """Return a stream's next response, or None at its end."""
         channel.calls.add(call)
         try:
-            with self._watch():
+            # A stream is often silent. `liveness` watches those to a known replica.
+            with self._redialer if self._may_be_balanced else _UNWATCHED:
                 response = await anext(aiter(call), None)
         except asyncio.CancelledError:
             self._raise_if_abandoned(channel)
@@ -349,7 +384,7 @@ class GrpcTransport:
         self, channel: Channel, error: grpc.aio.AioRpcError
     ) -> RaftallocError:
         """Report a stream that outlived its certificate as interrupted, so that it is resumed."""
-        is_renewed = self._channels.recover(channel, error)
+        is_renewed = self._recover(channel, error)
         converted = self._convert_error(error)
         if is_renewed and isinstance(converted, Unauthenticated):
             return OutcomeUnknown(f"{self.address}: the stream's certificate has been replaced")
@@ -360,13 +395,16 @@ class GrpcTransport:
         is_from_replica = ERROR in parse_trailers(error.trailing_metadata())
         is_refusal = is_from_replica and error.code() is grpc.StatusCode.UNAVAILABLE
         is_timeout = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        if (is_refusal or is_timeout) and self._may_be_balanced:
+        if (is_refusal and self._may_be_balanced) or (is_timeout and self._members is not None):
             self._redialer.record_refusal()
         if error.code() is grpc.StatusCode.UNAVAILABLE and not is_from_replica:
             if mismatch := self._channels.diagnose_hostname(error.details() or ""):
                 return mismatch
             if reason := self._channels.diagnose_tls(error.details() or ""):
-                return Untrusted(f"{self.address}: {reason}")
+                untrusted = Untrusted(f"{self.address}: {reason}")
+                was_closed = "socket closed" in (error.details() or "").lower()
+                untrusted.is_certain = not was_closed or self._channels.has_faulty_certificate()
+                return untrusted
         return from_rpc_error(error, self.address)
 
 

@@ -25,12 +25,15 @@ from raftalloc.client.handles.holders import describe_holders
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, unknown_host
 from raftalloc.client.handles.variables import supplier_variables
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.placement import Terms
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
-from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
 from raftalloc.values.quantities import to_whole_units
+from raftalloc.values.times import to_wait_ms
 
 if TYPE_CHECKING:
+    from raftalloc.client.client import Client
     from raftalloc.manager import ResourceManager
 
 Result = dict[str, Any]
@@ -44,6 +47,7 @@ ABANDONED_S: Final = 10.0
 """The same, if the last call for it was cancelled or failed."""
 PROGRESS_INTERVAL_S: Final = 5.0
 TICKETS_MAX: Final = 64
+_UNLIMITED_MS: Final = to_wait_ms(True, field="wait")
 _FIRST_ANSWER_S: Final = 1.0
 _POLL_S: Final = 0.2
 _PROVIDERS_MAX: Final = 20
@@ -60,6 +64,7 @@ class _Ticket:
     """
 
     manager: ResourceManager
+    client: Client
     options: Mapping[str, Any]
     ids: list[int] = field(default_factory=list)
     label: str = field(default_factory=lambda: os.urandom(8).hex())
@@ -117,7 +122,7 @@ class Tools:
                 return await self._attend(ticket, seconds, report)
         if len(self._tickets) >= TICKETS_MAX:
             raise InvalidRequest("resources", f"{TICKETS_MAX} requests are open", "release some")
-        ticket = _Ticket(manager, options)
+        ticket = _Ticket(manager, manager.client, options)
         ticket.task = asyncio.create_task(self._request(ticket))
         self._tickets[ticket.label] = ticket
         return await self._attend(ticket, seconds, report)
@@ -201,28 +206,55 @@ class Tools:
                 ticket.expiry = asyncio.create_task(self._expire(ticket, keep_s))
 
     async def _wait(self, ticket: _Ticket, seconds: float, report: Report) -> Result:
+        client = ticket.client
+        deadline = WaitDeadline(client, round(seconds * 1000))
         loop = asyncio.get_running_loop()
         started_at = loop.time()
+
+        async def look_up() -> types_pb2.Allocation | None:
+            try:
+                return None if ticket.task.done() else await self._look_up(ticket)
+            except Unavailable as error:
+                await report(loop.time() - started_at, f"waiting for the cluster: {error}")
+                raise
+
         step = min(_FIRST_ANSWER_S, max(seconds, _POLL_S))
         while not (await asyncio.wait([ticket.task], timeout=step))[0]:
-            pending = await self._look_up(ticket)
+            try:
+                pending = await deadline.read(look_up)
+            except Unavailable as error:
+                if ticket.task.done():
+                    break
+                return await self._answer_without_cluster(ticket, error)
             waited = loop.time() - started_at
             step = _POLL_S
             if pending is None:  # It is on its way into the queue, or out of it.
+                if (
+                    not ticket.task.done()
+                    and waited >= max(seconds, client._caller.timeout) + _FIRST_ANSWER_S
+                ):
+                    busy = Unavailable("the cluster is too busy to take the request; try again")
+                    return await self._answer_without_cluster(ticket, busy)
                 continue
             if waited >= seconds:
-                reasons = await self._explain(ticket, pending)
-                advice = "call wait with this id to keep waiting, or release to give up"
-                ticket.has_owner = True
-                return {"id": ticket.id, **reasons, "next": advice}
+                return _keep_waiting(ticket, await self._explain(ticket, pending))
             await report(waited, f"id {ticket.id} is waiting at position {pending.position}")
             step = min(PROGRESS_INTERVAL_S, seconds - waited)
-        return await self._collect(ticket)
+        return await self._collect(ticket, deadline)
+
+    async def _answer_without_cluster(self, ticket: _Ticket, error: Unavailable) -> Result:
+        """Keep a request that has a place in the queue. End any other, which the agent could not name."""
+        if ticket.id:
+            return _keep_waiting(ticket, {"state": "waiting", "why": str(error)})
+        await self._end(ticket)
+        raise error
 
     async def _request(self, ticket: _Ticket) -> Allocation:
         agent_type = self._agent_type
         if agent_type is None:
-            agent_type = await find_own_quota(ticket.manager.client, AGENT_TYPE)
+            client = ticket.client
+            deadline = WaitDeadline(client, _UNLIMITED_MS)
+            agent_type = await deadline.read(lambda: find_own_quota(client, AGENT_TYPE))
         allocation: Allocation = await ticket.manager.acquire(
             agent_id=self._agent_id,
             agent_type=agent_type,
@@ -245,7 +277,7 @@ class Tools:
         ticket.task.cancel()
         await asyncio.shield(_release(ticket))
 
-    async def _collect(self, ticket: _Ticket) -> Result:
+    async def _collect(self, ticket: _Ticket, deadline: WaitDeadline) -> Result:
         if ticket.task.cancelled():
             return {"id": ticket.id, "state": "released"}
         if error := ticket.task.exception():
@@ -255,19 +287,19 @@ class Tools:
         allocation = ticket.task.result()
         result = {"id": ticket.id, **_state(ticket)}
         if not allocation.lost:
-            result["env"] = await self._variables(ticket, allocation)
+            result["env"] = await deadline.read(lambda: self._variables(ticket, allocation))
         ticket.has_owner = ticket.is_collected = True
         return result
 
     async def _variables(self, ticket: _Ticket, allocation: Allocation) -> dict[str, str]:
-        suppliers = await supplier_variables(ticket.manager.client, allocation)
+        suppliers = await supplier_variables(ticket.client, allocation)
         return job_variables(allocation, allocation.cuda_visible_devices, suppliers)
 
     async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
         request = allocator_pb2.ListRequest(
             agent_id=self._agent_id, state=types_pb2.Allocation.STATE_WAITING
         )
-        pending = [each async for each in ticket.manager.client.allocator.list_all(request)]
+        pending = [each async for each in ticket.client.allocator.list_all(request)]
         for each in pending:
             if each.labels.get(_TICKET_LABEL) == ticket.label:
                 ticket.record_id(each.request_id)
@@ -282,6 +314,12 @@ class Tools:
             reasons.append(describe_holders(explanation.holders, own="of yours"))
             result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
         return result
+
+
+def _keep_waiting(ticket: _Ticket, reasons: Result) -> Result:
+    ticket.has_owner = True
+    advice = "call wait with this id to keep waiting, or release to give up"
+    return {"id": ticket.id, **reasons, "next": advice}
 
 
 def _project_name() -> str:

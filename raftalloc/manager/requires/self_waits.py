@@ -16,9 +16,10 @@ from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, Use, lazy_holds
 
 if TYPE_CHECKING:
@@ -45,9 +46,11 @@ class SelfWaitGuard:
         request: allocator_pb2.AllocateRequest,
         *,
         is_decorated: bool = False,
+        deadline: WaitDeadline | None = None,
     ) -> None:
         self._session = session
         self._request = request
+        self._deadline = deadline
         self._is_decorated = is_decorated
         self._caller = Owner.of_request()
 
@@ -74,7 +77,7 @@ class SelfWaitGuard:
 
     async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
         if not (self._request.wait_ms and (self._is_decorated or lazy_holds())):
-            return await submit(self._request)
+            return await submit(self._request, deadline=self._deadline)
         watchers: list[asyncio.Task[None]] = []
 
         def on_queued(queued: allocator_pb2.Queued) -> None:
@@ -84,7 +87,7 @@ class SelfWaitGuard:
 
         try:
             async with asyncio.timeout(None) as scope:
-                return await submit(self._request, on_queued=on_queued)
+                return await submit(self._request, on_queued=on_queued, deadline=self._deadline)
         except TimeoutError:
             raise Rejected(
                 "NO_CAPACITY",
@@ -238,7 +241,12 @@ class SelfWaitGuard:
 
 async def is_available(session: Session, request: allocator_pb2.AllocateRequest) -> bool:
     """Return whether a request would be granted at once."""
-    answer = await _explain(session, allocator_pb2.ExplainRequest(request=request))
+    try:
+        answer = await _explain(session, allocator_pb2.ExplainRequest(request=request))
+    except Unavailable:
+        if not request.wait_ms:
+            raise
+        return False
     return answer.verdict == answer.VERDICT_FITS_NOW
 
 

@@ -27,6 +27,11 @@ GRANTED = allocator_pb2.AllocateResponse(
 )
 
 
+@pytest.fixture(autouse=True)
+def _early_first_probe(monkeypatch):
+    monkeypatch.setattr(liveness, "FIRST_PROBE_AFTER_S", 0)
+
+
 async def granted(request: Any, context: Any) -> Any:
     return GRANTED
 
@@ -81,7 +86,7 @@ def test_slow_leader_keeps_its_call(run: Run, replicas: Any) -> None:
                 other.handlers[STATUS] = leader_is(cluster[0].address)
             assert await client.allocator.allocate(REQUEST) == GRANTED
             assert len(cluster[0].requests(ALLOCATE)) == 1
-            assert cluster[1].requests(STATUS), "the peers were queried"
+            assert not cluster[2].requests(STATUS), "one peer is enough"
 
     run(scenario())
 
@@ -202,7 +207,9 @@ def test_idle_watch_moves_only_when_its_replica_stops_responding(run, replicas, 
     run(scenario())
 
 
-def test_a_deposed_leader_cannot_draw_calls_away_from_its_successor(run, replicas):
+def test_a_deposed_leader_cannot_draw_calls_away_from_its_successor(run, replicas, monkeypatch):
+    monkeypatch.setattr(liveness, "BUSY_CALLS", 1)
+
     async def scenario():
         async with replicas(3) as cluster, Client([each.address for each in cluster]) as client:
             leader, follower, deposed = cluster
@@ -224,7 +231,10 @@ def test_a_deposed_leader_cannot_draw_calls_away_from_its_successor(run, replica
     run(scenario())
 
 
-def test_a_silent_peer_does_not_delay_the_queries_to_another(run, replicas, monkeypatch):
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_silent_peer_does_not_stop_the_queries_to_another(run, replicas, monkeypatch, is_busy):
+    monkeypatch.setattr(liveness, "BUSY_CALLS", 1 if is_busy else 100)
+    monkeypatch.setattr(liveness, "PATIENT_PROBE_TIMEOUT_S", 0.5)
     monkeypatch.setattr(liveness, "PROBE_TIMEOUT_S", 3600)
 
     async def scenario():

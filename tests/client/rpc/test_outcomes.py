@@ -228,5 +228,5 @@ def test_stream_timeout_reports_an_earlier_unknown_outcome(
     run(scenario())
 
 
-async def no_backoff(count: int) -> None:
+async def no_backoff(count: int, deadline: float) -> None:
     await asyncio.sleep(0)

@@ -7,14 +7,16 @@ from functools import partial
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.api.v1 import access_pb2, allocator_pb2
-from raftalloc.client.handles import acquire, monitor
+from raftalloc.api.v1 import access_pb2, allocator_pb2, notices_pb2
+from raftalloc.client.handles import monitor
 from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.session import Session
-from raftalloc.client.rpc import pings, retry
+from raftalloc.client.handles.waiting import polls
+from raftalloc.client.rpc import pings, redial, retry
+from raftalloc.client.rpc.members import Members
 from raftalloc.config import Address
-from raftalloc.errors import Unauthenticated
+from raftalloc.errors import InvalidRequest, Unauthenticated
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.multiplex import CallStream
 from tests.server.auth.support import HOUR_MS, open_harness
@@ -32,6 +34,7 @@ HOLD = {"cpu": 1, "lease_ttl": "1h"}
 def _quick_monitor(monkeypatch):
     monkeypatch.setattr(monitor, "FOLLOW_AFTER_S", 0.01)
     monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(polls, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(monitor, "LINGER_S", 600)
 
 
@@ -158,17 +161,65 @@ def test_release_that_bypasses_the_handle_is_noticed(serve):
 
 def test_more_allocations_and_requests_than_one_call_covers(serve, monkeypatch):
     monkeypatch.setattr(monitor, "FOLLOWED_IDS_MAX", 3)
-    monkeypatch.setattr(acquire, "LONG_POLLS_MAX", 1)
+    monkeypatch.setattr(polls, "WAITS_PER_CALL_MAX", 2)
 
     async def scenario(served):
         manager = await served.connect()
         members = (await hold(manager, count=8)).members
         waiters = asyncio.gather(*(hold(manager, wait="1h") for _ in range(3)))
-        await until(lambda: served.polls.count == 3 + 1)
+        await until(lambda: served.polls.count >= 3 + 2)
         for member in members[::3]:
             await terminate(served.admin, member)
         await until(lambda: tuple(each for each in members if each.lost) == members[::3])
         assert all(await waiters)
+
+    serve(scenario)
+
+
+def test_one_call_renews_and_awaits_several_requests(serve):
+    async def scenario(served):
+        manager = await served.connect()
+        blocker = await hold(manager, cpu=8)
+        allocator = manager.client.allocator
+        request = allocator_pb2.AllocateRequest(
+            agent_id="a",
+            resources={"cpu": 8000},
+            wait_ms=HOUR_MS,
+            lease_ttl_ms=HOUR_MS,
+            renews_wait=True,
+        )
+        first, second = [(await allocator.allocate(request)).queued.request_id for _ in range(2)]
+        foreign = (await served.admin.allocator.allocate(request)).queued.request_id
+        renewal = allocator_pb2.RenewWaitRequest(requests={first: "a", second: "b", foreign: "a"})
+        assert (await allocator.renew_wait(renewal)).rejected_ids == [second, foreign]
+
+        wait_for_grant = manager.client.notices.wait_for_grant
+        poll = notices_pb2.WaitForGrantRequest(
+            request_ids=[first, foreign], wait_ms=polls.LONG_POLL_MS
+        )
+        assert (await wait_for_grant(poll)).results == [notices_pb2.WaitResult(request_id=foreign)]
+
+        await served.admin.allocator.cancel(
+            allocator_pb2.CancelRequest(request_id=foreign, agent_id="a")
+        )
+        poll.request_ids[:] = first, second
+        response, _ = await asyncio.gather(wait_for_grant(poll), blocker.release())
+        assert [each.allocations[0].id for each in response.results] == [first]
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize(("single", "ids"), [(1, [2]), (0, [0]), (0, range(1, 130))])
+def test_malformed_list_of_requests_is_rejected(serve, single, ids):
+    async def scenario(served):
+        poll = notices_pb2.WaitForGrantRequest(request_id=single, request_ids=ids)
+        with pytest.raises(InvalidRequest, match="request_ids"):
+            await served.admin.notices.wait_for_grant(poll)
+        renewal = allocator_pb2.RenewWaitRequest(
+            request_id=single, requests=dict.fromkeys(ids, "a")
+        )
+        with pytest.raises(InvalidRequest, match="requests"):
+            await served.admin.allocator.renew_wait(renewal)
 
     serve(scenario)
 
@@ -252,6 +303,28 @@ def test_notice_arrives_after_the_connection_dies_silently(
         await terminate(served.admin, held)
         await (held.wait_lost() if is_waiting else until(lambda: held.lost))
         assert held.lost.code == "TERMINATED"
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize("call", [hold, ResourceManager.get_utilization_metrics])
+def test_idle_manager_replaces_its_dead_connection_to_a_replica(
+    serve, free_ports, monkeypatch, call
+):
+    monkeypatch.setattr(Members, "is_replica", lambda *_: True)
+    monkeypatch.setattr(redial, "CHECK_AFTER_S", 0.1)
+    monkeypatch.setattr(redial, "DIRECT_HEALTH_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(monitor, "FOLLOW_AFTER_S", 600)
+    monkeypatch.setattr("raftalloc.client.rpc.transport._OPTIONS", (("grpc.enable_http_proxy", 0),))
+
+    async def scenario(served):
+        proxy, (port,) = BlackHole(None, served.port), free_ports(1)
+        await proxy.start(port)
+        served.stack.push_async_callback(proxy.close)
+        manager = await served.connect(port)
+        await call(manager)
+        proxy.generation += 1
+        assert await call(manager)
 
     serve(scenario)
 

@@ -45,6 +45,7 @@ from raftalloc.client.handles.pinning import (
 )
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.client.handles.variables import supplier_variables
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -272,13 +273,17 @@ class _Runner:
 
     async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
         """Return the allocation, its GPUs and the variables that name its suppliers."""
-        nodes = await _pin_to_host(session.client, self._request, self._hostname)
+        deadline = WaitDeadline(session.client, self._request.wait_ms)
+        nodes = await deadline.read(
+            lambda: _pin_to_host(session.client, self._request, self._hostname)
+        )
         try:
             allocation = await send_as_caller(
                 self._connection,
                 session.client,
                 self._request,
-                lambda: _acquire_unless_deadlocked(session, self._request),
+                lambda: _acquire_unless_deadlocked(session, self._request, deadline),
+                deadline,
             )
         except Rejected as error:
             check_host_size(self._request, error)
@@ -290,7 +295,8 @@ class _Runner:
             node = nodes[allocation.node_id]
             unnamed_count = 0 if INDICES_ATTRIBUTE in node.attributes else len(node.devices)
             devices = cuda_visible_devices(allocation.gpus, unnamed_count)
-        return allocation, devices, await supplier_variables(session.client, allocation)
+        suppliers = await deadline.read(lambda: supplier_variables(session.client, allocation))
+        return allocation, devices, suppliers
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:
         for signum in signals:
@@ -335,18 +341,18 @@ def _find_former_name(hosts: Iterable[Mapping[str, str]]) -> str:
 
 
 async def _acquire_unless_deadlocked(
-    session: Session, request: allocator_pb2.AllocateRequest
+    session: Session, request: allocator_pb2.AllocateRequest, deadline: WaitDeadline
 ) -> Allocation:
     """Never queue for resources of an enclosing job, which cannot end before this one."""
     if request.wait_ms and enclosing_tokens():
         immediate = copy.copy(request)
         immediate.wait_ms = 0
         try:
-            return await session.acquire(immediate)
+            return await session.acquire(immediate, deadline=deadline)
         except Rejected as error:
             if ENCLOSING_ID in error.numbers:
                 raise
-    return await session.acquire(request)
+    return await session.acquire(request, deadline=deadline)
 
 
 def _start_failure(connection: Connection, program: str, code: int) -> typer.Exit:

@@ -1,0 +1,84 @@
+"""Repeat the calls of a waiting request through outages and overload, until its `wait` ends.
+
+Each round is an ordinary call, so it occupies a batch for no longer than any other. The first always has
+the client's whole timeout: a short `wait` must not fail where a request without one would succeed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftalloc.client.rpc.jitter import jitter
+from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
+from raftalloc.runtime.system import SystemClock
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftalloc.client.client import Client
+
+T = TypeVar("T")
+
+PAUSE_S_MAX: Final = 1.0
+ROUND_S_MIN: Final = 0.1
+"""A shorter round would probably time out, and leave the outcome of a write unknown."""
+_CLOCK: Final = SystemClock()
+
+
+class WaitDeadline:
+    """The end of a wait that starts now. Create it on any thread, and use it on the client's loop."""
+
+    def __init__(self, client: Client, wait_ms: int) -> None:
+        self._caller = client._caller
+        self._ends_at = _CLOCK.monotonic() + wait_ms / 1000
+
+    @property
+    def remaining_s(self) -> float:
+        return max(self._ends_at - _CLOCK.monotonic(), 0.0)
+
+    async def read(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call that is safe to repeat and to cancel."""
+
+        async def attempt(seconds: float | None) -> T:
+            try:
+                # The call may consist of several RPCs, which each have their own timeout.
+                async with asyncio.timeout(seconds and self.remaining_s):
+                    return await call()
+            except TimeoutError:
+                message = "the cluster did not serve the request before its wait ended"
+                raise Unavailable(self._caller.with_remedy(message)) from None
+
+        return await self.retry(attempt)
+
+    async def retry(self, attempt: Callable[[float | None], Awaitable[T]]) -> T:
+        """Repeat `attempt`, which takes its timeout: None in the first round, for the client's own."""
+        outages = self._caller.outages
+        seconds = None
+        is_unknown = False
+        while True:
+            try:
+                return await attempt(seconds)
+            except (Unavailable, OutcomeUnknown) as error:
+                pause_s = self._choose_pause(error)
+                if pause_s is None and is_unknown and isinstance(error, Unavailable):
+                    message = f"an earlier attempt may have been applied; {error}"
+                    raise OutcomeUnknown(message) from error
+                if pause_s is None:
+                    raise
+                is_unknown |= isinstance(error, OutcomeUnknown)
+                outages.warn("still waiting for the cluster", error)
+            await asyncio.sleep(pause_s)
+            if outages.is_client_closed:
+                raise closed_error()
+            seconds = min(max(self.remaining_s, ROUND_S_MIN), self._caller.timeout)
+
+    def _choose_pause(self, error: RaftallocError) -> float | None:
+        """Return the seconds until the next round, or None to give up."""
+        required_s = error.retry_after if isinstance(error, Overloaded) else 0.0
+        spare_s = self.remaining_s - required_s - ROUND_S_MIN
+        if spare_s <= 0 or not self._caller.outages.expects_recovery():
+            return None
+        spread_s = max(required_s, min(PAUSE_S_MAX, self._caller.timeout))
+        return required_s + jitter() * min(spread_s, spare_s / 2)

@@ -1,0 +1,112 @@
+"""Submit requests until their wait ends. One that may have been applied is repeated exactly as it was sent."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.waiting.newer_field import NewerField
+from raftalloc.client.rpc.idempotency import KEY_EXPIRED
+from raftalloc.errors import InvalidRequest, OutcomeUnknown
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.client.client import Client
+    from raftalloc.client.handles.waiting.deadline import WaitDeadline
+    from raftalloc.client.rpc.receipts import Receipt
+
+_ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
+_ALLOCATE_BATCH: Final = "/raftalloc.api.v1.Allocator/AllocateBatch"
+
+
+class Submitter:
+    """Sends the requests of one client, and leaves each response in its receipt."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
+
+    async def submit(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
+    ) -> None:
+        if not deadline.remaining_s:
+            receipt.response = await self._send(request, receipt, None)
+            return
+        await deadline.retry(partial(self._attempt, request, receipt))
+        if not request.renews_wait:
+            _check_remembered(receipt)
+
+    async def submit_batch(
+        self,
+        batch: allocator_pb2.AllocateBatchRequest,
+        receipts: Sequence[Receipt],
+        deadline: WaitDeadline,
+    ) -> None:
+        async def attempt(timeout: float | None) -> allocator_pb2.AllocateBatchResponse:
+            if not any(each.is_unknown for each in receipts):
+                return await self._client.allocator.allocate_batch(
+                    batch, timeout=timeout, _receipts=receipts
+                )
+            sent = allocator_pb2.AllocateBatchRequest(
+                requests=[each.request for each in receipts], largest_first=batch.largest_first
+            )
+            return await self._client._caller.write(
+                _ALLOCATE_BATCH, sent, allocator_pb2.AllocateBatchResponse, timeout=timeout
+            )
+
+        responses = (await deadline.retry(attempt)).responses
+        for receipt, response in zip(receipts, responses, strict=True):
+            receipt.settle(response)
+        for receipt in receipts:
+            _check_remembered(receipt)
+
+    async def _attempt(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, timeout: float | None
+    ) -> None:
+        if receipt.sender is not None:  # A batch can outlast the timeout of one of its calls.
+            ended, _ = await asyncio.wait([receipt.sender.task], timeout=timeout)
+            if not ended:
+                raise OutcomeUnknown(
+                    self._client._caller.with_remedy("timed out waiting for a response")
+                )
+            receipt.sender = None
+        if receipt.is_unknown:
+            response = await self._client._caller.write(
+                _ALLOCATE, receipt.request, allocator_pb2.AllocateResponse, timeout=timeout
+            )
+            receipt.settle(response)
+        if request.renews_wait and _is_forgotten(receipt):
+            receipt.response = None  # If it was applied, its lease ends it.
+        if receipt.response is None:
+            receipt.response = await self._send(request, receipt, timeout)
+
+    async def _send(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, timeout: float | None
+    ) -> allocator_pb2.AllocateResponse:
+        """Send a request, without `renews_wait` to a server before 0.3.0."""
+        allocate = self._client.allocator.allocate
+        if request.renews_wait and self._renews_wait.is_supported:
+            try:
+                return await allocate(request, timeout=timeout, _receipt=receipt)
+            except InvalidRequest as error:
+                if not self._renews_wait.record_rejection(error):
+                    raise
+        request.renews_wait = False
+        return await allocate(request, timeout=timeout, _receipt=receipt)
+
+
+def _is_forgotten(receipt: Receipt) -> bool:
+    """Return whether a request was repeated after its session had expired."""
+    is_repeat = receipt.response is not None and receipt.request.idempotency.session
+    return bool(is_repeat and receipt.response.rejected.code == KEY_EXPIRED)
+
+
+def _check_remembered(receipt: Receipt) -> None:
+    if _is_forgotten(receipt):
+        raise OutcomeUnknown(
+            "the request may have been applied before the outage, and its session has expired; "
+            "look for it with `raftalloc allocation list`"
+        )

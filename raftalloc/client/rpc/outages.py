@@ -1,0 +1,82 @@
+"""Tell the outage of a known cluster from a wrong address or certificate, and report it to waiting users."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raftalloc.client.rpc.channels import Untrusted, WrongName
+from raftalloc.errors import NoLeader, NotLeader, Overloaded, RaftallocError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.client.rpc.members import Members
+
+WARNING_INTERVAL_S: Final = 60.0
+FAILURE_GAP_S_MAX: Final = 10.0
+"""Failures that are further apart belong to different outages."""
+
+_log = logging.getLogger(__name__)
+
+
+class KnownCluster(Protocol):
+    """A cluster that the user has started or joined."""
+
+    def outage_remedy(self) -> str: ...
+
+
+class Outages:
+    """What one client's attempts show about its cluster."""
+
+    def __init__(self, members: Members, now: Callable[[], float]) -> None:
+        self._members = members
+        self._now = now
+        self._started_at: float | None = None
+        self._failed_at = 0.0
+        self._warned_at: dict[str, float] = {}
+        self._untrusted: set[str] = set()
+        self.find_known_cluster: Callable[[], KnownCluster | None] = lambda: None
+        self.is_client_closed = False
+
+    @property
+    def duration_s(self) -> float:
+        """The time since the first failure after the last response."""
+        return 0.0 if self._started_at is None else self._now() - self._started_at
+
+    def record_response(self) -> None:
+        self._members.was_reached = True
+        self._started_at = None
+        self._untrusted.clear()
+
+    def record_failure(self, address: str, error: RaftallocError) -> None:
+        if self._started_at is None or self._now() > self._failed_at + FAILURE_GAP_S_MAX:
+            self._started_at = self._now()
+        self._failed_at = self._now()
+        if isinstance(error, NoLeader | NotLeader | Overloaded):
+            self._members.was_reached = True
+            self._untrusted.clear()
+        elif self._blames_certificate(error):
+            self._untrusted.add(address)
+        else:
+            self._untrusted.discard(address)
+
+    def expects_recovery(self) -> bool:
+        """Return whether the failures so far are those of a known cluster, and so worth waiting out."""
+        if self._untrusted or self.is_client_closed:
+            return False
+        return self._members.was_reached or self.find_known_cluster() is not None
+
+    def warn(self, activity: str, error: RaftallocError) -> None:
+        """Log why a wait goes on, with the remedy, once for all of the client's requests."""
+        if self._now() < self._warned_at.get(activity, float("-inf")) + WARNING_INTERVAL_S:
+            return
+        self._warned_at[activity] = self._now()
+        cluster = None if isinstance(error, Overloaded) else self.find_known_cluster()
+        remedy = cluster.outage_remedy() if cluster else ""
+        _log.warning("%s: %s", activity, error if remedy in str(error) else f"{error}; {remedy}")
+
+    def _blames_certificate(self, error: RaftallocError) -> bool:
+        if isinstance(error, Untrusted):
+            return error.is_certain or not self._members.was_reached
+        return isinstance(error, WrongName)

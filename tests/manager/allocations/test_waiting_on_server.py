@@ -1,0 +1,235 @@
+"""A tenant's requests wait through outages, and in large numbers, on this release's server and on 0.5.0."""
+
+import asyncio
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+from types import SimpleNamespace
+
+import pytest
+
+from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.handles.waiting import polls, renewals
+from raftalloc.client.rpc.transport import GrpcTransport
+from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
+from tests.manager.fleet import list_allocations
+from tests.marks import skip_or_fail
+from tools.support import releases
+from tools.support.waiting import WAIT_TIMEOUT_S, until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+CORES = 40
+TEAM = {"agent_id": "crawl-7d9f8-x2k4q", "agent_type": "team"}
+SHORT_TIMEOUT_S = 0.2
+
+
+@pytest.fixture(scope="module", params=["current", "0.5.0"])
+def version(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def connection(version, tmp_path_factory):
+    """Start one replica, and return the arguments of a tenant's manager."""
+    directory = tmp_path_factory.mktemp("waiting")
+    cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
+    with pytest.MonkeyPatch.context() as patch:
+        if version != "current":
+            if not releases.has_commit(releases.RELEASES[version]):
+                skip_or_fail(f"the repository does not contain release {version}")
+            patch.setenv("PYTHONPATH", str(releases.shared_source(version)))
+            patch.chdir(directory)  # `python -m` searches the working directory first.
+        cluster.start()
+    arguments = {"endpoints": cluster.endpoints, "tls": cluster.tls}
+    try:
+        with SyncResourceManager(**arguments, timeout=WAIT_TIMEOUT_S) as admin:
+            admin.register_node("box", {"cpu": CORES})
+            admin.set_quota("team", {})
+            admin.bind_role("alice", "agent", quota="team")
+            token = admin.issue_token("alice").secret
+        yield {**arguments, "token": token}
+    finally:
+        asyncio.run(cluster.stop())
+
+
+class Network:
+    """Counts the answered calls, and fails those that a test names."""
+
+    def __init__(self):
+        self.answered = Counter()
+        self.refusals = {}
+        self.lost_responses = set()
+
+
+@pytest.fixture
+def network(monkeypatch):
+    network = Network()
+    send = GrpcTransport.unary
+
+    async def unary(transport, method, *arguments, **options):
+        name = method.rpartition("/")[2]
+        if name in network.refusals:
+            raise network.refusals[name]
+        result = await send(transport, method, *arguments, **options)
+        network.answered[name] += 1
+        if name in network.lost_responses:
+            raise OutcomeUnknown("the response was lost")
+        return result
+
+    monkeypatch.setattr(GrpcTransport, "unary", unary)
+    return network
+
+
+@pytest.fixture
+def with_managers(run, connection):
+    """Run a scenario with an ordinary manager and one whose calls time out quickly."""
+
+    async def main(scenario):
+        async with AsyncExitStack() as stack:
+            manager = ResourceManager(**connection, timeout=WAIT_TIMEOUT_S)
+            await stack.enter_async_context(manager)
+            hasty = ResourceManager(**connection, timeout=SHORT_TIMEOUT_S)
+            stack.push_async_callback(release_all, manager)
+            stack.push_async_callback(hasty.close)
+            await scenario(manager, hasty)
+
+    async def release_all(manager):
+        for each in await manager.allocations_of(TEAM["agent_id"], keep_alive=False):
+            with suppress(Rejected):
+                await each.release()
+
+    return lambda scenario: run(main(scenario))
+
+
+async def use(manager, **options):
+    async with manager.acquire(cpu=1, wait=True, **TEAM, **options) as held:
+        return held.id
+
+
+async def live_ids(manager):
+    return sorted(each.id for each in await list_allocations(manager, TEAM["agent_id"]))
+
+
+def test_gathered_waiters_are_granted_without_listing(with_managers, network, version):
+    async def scenario(manager, _):
+        blocker = await manager.acquire(cpu=CORES, **TEAM)
+        waiters = asyncio.gather(*(use(manager) for _ in range(200)))
+        await until(lambda: len(manager._connect().background._acquirer._polls._waits) == 200)
+        await blocker.release()
+        assert len(set(await waiters)) == 200
+        assert not network.answered["List"]
+        assert (network.answered["WaitForGrant"] < 200) == (version == "current")
+        assert await live_ids(manager) == []
+
+    with_managers(scenario)
+
+
+def test_waiters_that_arrive_and_leave_one_by_one_miss_no_grant(
+    with_managers, network, monkeypatch
+):
+    monkeypatch.setattr(polls, "SMALL_GROUPS_MAX", 2)
+
+    async def scenario(manager, _):
+        blocker = await manager.acquire(cpu=CORES, **TEAM)
+        waiters = []
+        for _ in range(8):
+            waiters.append(asyncio.create_task(use(manager)))
+            await until(lambda: network.answered["Allocate"] > len(waiters))
+        for waiter in waiters[::2]:
+            waiter.cancel()
+        await asyncio.wait(waiters[::2])
+        await blocker.release()
+        assert len(set(await asyncio.gather(*waiters[1::2]))) == 4
+
+    with_managers(scenario)
+
+
+def test_every_pending_lease_is_renewed(with_managers, monkeypatch):
+    monkeypatch.setattr(renewals, "renewal_interval", lambda _: 0.3)
+
+    async def scenario(manager, _):
+        async def expiries():
+            rows = await list_allocations(manager, TEAM["agent_id"])
+            return {(each.id, each.expires_ms) for each in rows if each.state == each.STATE_WAITING}
+
+        blocker = await manager.acquire(cpu=CORES, **TEAM)
+        waiters = asyncio.gather(*(use(manager) for _ in range(5)))
+        while len(first := await expiries()) < 5:  # noqa: ASYNC110 - the state is remote
+            await asyncio.sleep(0.05)
+        while first & await expiries():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        await blocker.release()
+        assert set(await waiters) == {request_id for request_id, _ in first}
+
+    with_managers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "error"),
+    [
+        ("OpenSession", Unavailable("connection refused")),
+        ("Allocate", Overloaded("busy", retry_after=1.5 * SHORT_TIMEOUT_S)),
+    ],
+)
+def test_wait_outlasts_the_timeout_while_joining(with_managers, network, caplog, method, error):
+    async def scenario(_, hasty):
+        network.refusals[method] = error
+        waiter = asyncio.create_task(hasty.acquire(cpu=1, count=2, gang=True, wait="10m", **TEAM))
+        await until(lambda: "still waiting for the cluster" in caplog.text)
+        network.refusals.clear()
+        assert len((await waiter).members) == 2
+
+    with_managers(scenario)
+
+
+@pytest.mark.parametrize(("count", "largest_first"), [(1, False), (3, False), (3, True)])
+def test_request_whose_responses_are_lost_is_granted_once(
+    with_managers, network, caplog, count, largest_first
+):
+    async def scenario(manager, hasty):
+        methods = {"Allocate", "Apply", "AllocateBatch"}
+        network.lost_responses = methods
+        requests = [ResourceRequest(resources={"cpu": 1}, wait=True, **TEAM)] * count
+        waiter = asyncio.create_task(hasty.allocate_many(requests, largest_first=largest_first))
+        await until(lambda: methods & set(network.answered) and "still waiting" in caplog.text)
+        network.lost_responses = set()
+        granted = sorted(each.id for each in await waiter)
+        assert await live_ids(manager) == granted
+
+    with_managers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("wait", "error"),
+    [
+        (0, Unavailable("down")),
+        (0.6, Unavailable("down")),
+        ("10m", Overloaded("busy", retry_after=3600)),
+    ],
+)
+def test_request_fails_when_its_wait_leaves_no_time_to_retry(with_managers, network, wait, error):
+    async def scenario(_, hasty):
+        network.refusals["OpenSession"] = error
+        with pytest.raises(type(error)):
+            await hasty.acquire(cpu=1, wait=wait, **TEAM)
+        network.refusals.clear()
+
+    with_managers(scenario)
+
+
+def test_time_spent_joining_counts_against_the_wait(with_managers, network, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr("raftalloc.client.handles.waiting.deadline._CLOCK", clock)
+
+    async def scenario(manager, _):
+        await manager.acquire(cpu=CORES, **TEAM)
+        network.lost_responses.add("Allocate")
+        waiter = asyncio.create_task(manager.acquire(cpu=1, wait="1h", **TEAM))
+        await until(lambda: network.answered["Allocate"] > 1)
+        clock.monotonic = lambda: 3600
+        network.lost_responses.clear()
+        with pytest.raises(Rejected, match="waited"):
+            await waiter
+
+    with_managers(scenario)
