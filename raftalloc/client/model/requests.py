@@ -136,7 +136,7 @@ class ResourceRequest:
         workflow_id: Workflow to attribute the usage to.
         priority: Scheduling priority.
         duration: Maximum lifetime of the allocation; 0 means until released.
-        wait: Maximum time in the queue; 0 means grant or reject immediately. True, infinity
+        wait: Maximum time until the grant; 0 means grant or reject immediately. True, infinity
             and "forever" wait until the request is granted.
         lease_ttl: Lease lifetime, at least 0.1 s; 0 means no lease. The manager renews the lease
             three times per TTL.

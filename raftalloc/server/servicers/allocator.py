@@ -12,7 +12,7 @@ from raftalloc.core.access.owners import find_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
 from raftalloc.core.model.access import ALLOCATE
-from raftalloc.core.model.commands import CloseSession, CommandEnvelope, OpenSession
+from raftalloc.core.model.commands import Allocate, CloseSession, CommandEnvelope, OpenSession
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
@@ -137,6 +137,8 @@ class AllocatorServicer:
         envelope = CommandEnvelope(command, origin)
         result = yield from self._writer.commit(envelope, call)
         response = allocate_response(self._engine.state, envelope, result, 0)
+        if command.renews_wait and not origin.key and response.HasField("queued"):
+            _report_early_grant(self._engine.state, command, response)
         self._holders.add_to_reply(self._engine.state, response, envelope, result.outcomes[0], call)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
             session = origin.session
@@ -386,6 +388,19 @@ class AllocatorServicer:
             for kind, _ in found.queued.demand:
                 message.holders.append(self._holders.find(state, Shortage(kind), requester, call))
         return message
+
+
+def _report_early_grant(
+    state: State, command: Allocate, response: allocator_pb2.AllocateResponse
+) -> None:
+    """Turn a `Queued` reply into the grant, if the request has started since. That saves a long poll.
+
+    A retry names the same request, whose ID is also that of the allocation.
+    """
+    started = views.allocation(state, response.queued.request_id) if command.count == 1 else None
+    # An end that the request did not ask for would need `imposed_end_ms`.
+    if started is not None and (command.duration_ms or not started.ends_ms):
+        response.granted.allocations.append(responses.allocation_to_proto(started))
 
 
 def _updated(result: ProposalResult) -> types_pb2.Allocation | None:

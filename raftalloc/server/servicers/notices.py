@@ -184,7 +184,10 @@ def _find_members(
     if row >= 0 and not table.get(row, "replacement"):
         return [row] if view is None or view.sees_id(request_id) else []
     limit = validation.PAGE_MAX + 1
-    return list(views.live_rows(state, request_id=request_id, limit=limit, view=view).tolist())
+    rows = views.live_rows(state, request_id=request_id, limit=limit).tolist()
+    return [
+        row for row in work.counted(rows, 3) if view is None or view.sees_id(table.get(row, "id"))
+    ]
 
 
 def _describe(state: State, row: int) -> types_pb2.Allocation:

@@ -12,6 +12,8 @@ from mcp import Client, MCPError, StdioServerParameters
 from raftalloc import Rejected, ResourceManager
 from raftalloc.cli.job.labels import job_columns
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.rpc.retry import Caller
+from raftalloc.errors import Unavailable
 from raftalloc.integrations.mcp import tools
 from raftalloc.integrations.mcp.server import build_server
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
@@ -101,6 +103,33 @@ def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path
             await held.release()
             granted = await call(client, "acquire", resources=GPU)
             assert granted["env"]["RAFTALLOC_ALLOCATION_ID"] == str(pending.request_id)
+
+    run(scenario())
+
+
+def test_call_waits_through_an_outage_until_its_time_is_over(run, tmp_path, monkeypatch):
+    async def fail(*_, **__):
+        raise Unavailable("restart it")
+
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            await call(client, "status")
+            messages = asyncio.Queue()
+
+            async def on_progress(_seconds, _total, message):
+                messages.put_nowait(message)
+
+            with monkeypatch.context() as outage:
+                outage.setattr(Caller, "_call_with_retries", fail)
+                brief = await client.call_tool("acquire", {"resources": GPU, "wait_seconds": 0})
+                assert brief.is_error
+                assert "restart it" in brief.content[0].text
+                patient = asyncio.create_task(
+                    client.call_tool("acquire", {"resources": GPU}, progress_callback=on_progress)
+                )
+                assert "restart it" in await messages.get()
+            assert (await patient).structured_content["state"] == "granted"
+            assert not await manager.list_queue()
 
     run(scenario())
 

@@ -224,6 +224,29 @@ def test_malformed_list_of_requests_is_rejected(serve, single, ids):
     serve(scenario)
 
 
+def test_request_that_starts_before_its_reply_is_granted_by_every_attempt(serve):
+    async def scenario(served):
+        allocator = served.admin.allocator
+        session = (await allocator.open_session(allocator_pb2.OpenSessionRequest())).session
+        request = allocator_pb2.AllocateRequest(
+            agent_id="a",
+            resources={"cpu": 8000},
+            wait_ms=HOUR_MS,
+            lease_ttl_ms=HOUR_MS,
+            renews_wait=True,
+        )
+        (blocker,) = (await allocator.allocate(request)).granted.allocations
+        request.idempotency.session = session
+        request.idempotency.sequence = 1
+        first, _ = await asyncio.gather(
+            allocator.allocate(request), allocator.release(build_release_request(blocker))
+        )
+        assert len(first.granted.allocations) == 1
+        assert (await allocator.allocate(request)).granted == first.granted
+
+    serve(scenario)
+
+
 def test_call_ends_once_nothing_is_held(serve, monkeypatch):
     monkeypatch.setattr(monitor, "LINGER_S", 0.05)
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
-from raftalloc.client.handles.waiting import polls, renewals
+from raftalloc.client.handles.waiting import joining, polls, renewals
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
@@ -111,7 +111,9 @@ async def live_ids(manager):
     return sorted(each.id for each in await list_allocations(manager, TEAM["agent_id"]))
 
 
-def test_gathered_waiters_are_granted_without_listing(with_managers, network, version):
+def test_gathered_waiters_are_granted_without_listing(with_managers, network, version, monkeypatch):
+    monkeypatch.setattr(joining, "JOINING_MAX", 150)
+
     async def scenario(manager, _):
         blocker = await manager.acquire(cpu=CORES, **TEAM)
         waiters = asyncio.gather(*(use(manager) for _ in range(200)))

@@ -18,6 +18,9 @@ from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.handles.own_quota import find_own_quota
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
+from raftalloc.client.handles.waiting.joining import Submitter
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -71,14 +74,20 @@ def submit(
         request.idempotency.key = key
 
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
-        result = await send_as_caller(
-            connection, client, request, lambda: client.allocator.allocate(request)
-        )
+        deadline = WaitDeadline(client, request.wait_ms)
+
+        async def send() -> allocator_pb2.AllocateResponse:
+            receipt = Receipt()
+            await Submitter(client).submit(request, receipt, deadline)
+            response: allocator_pb2.AllocateResponse = receipt.response
+            return response
+
+        result = await send_as_caller(connection, client, request, send, deadline)
         if result.rejected.code == "KEY_REUSED" and request.agent_id != options.agent:
             # A client before 0.6.0 may have made the first attempt, as the shared default agent.
             request.agent_id = options.agent
             request.agent_type = options.agent_type or await find_own_quota(client, options.agent)
-            result = await client.allocator.allocate(request)
+            result = await send()
         queued = queued_part(result)
         if follow and queued is not None:
             if not connection.as_json:

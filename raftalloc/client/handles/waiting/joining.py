@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
-from raftalloc.errors import InvalidRequest, OutcomeUnknown
+from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.waiting.deadline import WaitDeadline
     from raftalloc.client.rpc.receipts import Receipt
 
+JOINING_MAX: Final = 512
+"""Requests of one priority that join at once. More would use up their timeouts before they are sent."""
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _ALLOCATE_BATCH: Final = "/raftalloc.api.v1.Allocator/AllocateBatch"
 
@@ -27,6 +31,9 @@ class Submitter:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self._slots: dict[int, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(JOINING_MAX)
+        )
         self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
 
     async def submit(
@@ -35,7 +42,14 @@ class Submitter:
         if not deadline.remaining_s:
             receipt.response = await self._send(request, receipt, None)
             return
-        await deadline.retry(partial(self._attempt, request, receipt))
+        slots = self._slots[request.priority]
+        await (self._wait_for_slot(slots, deadline) if slots.locked() else slots.acquire())
+        try:
+            if self._client._caller.outages.is_client_closed:
+                raise closed_error()
+            await deadline.retry(partial(self._attempt, request, receipt))
+        finally:
+            slots.release()
         if not request.renews_wait:
             _check_remembered(receipt)
 
@@ -62,6 +76,14 @@ class Submitter:
             receipt.settle(response)
         for receipt in receipts:
             _check_remembered(receipt)
+
+    async def _wait_for_slot(self, slots: asyncio.Semaphore, deadline: WaitDeadline) -> None:
+        caller = self._client._caller
+        try:
+            async with asyncio.timeout(max(deadline.remaining_s, caller.timeout)):
+                await slots.acquire()
+        except TimeoutError:
+            raise Unavailable(caller.with_remedy("timed out before the request was sent")) from None
 
     async def _attempt(
         self, request: allocator_pb2.AllocateRequest, receipt: Receipt, timeout: float | None
