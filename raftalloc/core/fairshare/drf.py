@@ -29,11 +29,12 @@ are cached, and a grant invalidates only its own top-level subtree.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cmp_to_key
-from itertools import accumulate
+from itertools import accumulate, count, filterfalse
 
+from raftalloc.core import work
 from raftalloc.core.fairshare import contested, fair_tree
 from raftalloc.core.fairshare.hierarchy import (
     blended_unit,
@@ -219,10 +220,6 @@ def _dominant_kind(state: State, demand: Vector) -> int:
 
 def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> list[Requester]:
     """Return all requesters tied for the lowest share."""
-    if _has_one_level(state):
-        keys = _share_keys(state, requesters)
-        lowest_key = min(keys.values(), default=0)
-        return [requester for requester, key in keys.items() if key == lowest_key]
     least: list[Requester] = []
     lowest: SharePath = (ZERO_SHARE,)
     for requester in requesters:
@@ -238,10 +235,9 @@ def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> li
 
 def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
     """Return dense ranks starting at 0. Equal shares get equal ranks."""
-    if _has_one_level(state):
-        keys = _share_keys(state, requesters)
-        rank_by_key = {key: rank for rank, key in enumerate(sorted(dict.fromkeys(keys.values())))}
-        return {requester: rank_by_key[key] for requester, key in keys.items()}
+    if has_one_level(state):
+        listed = list(requesters)
+        return dict(zip(listed, rank_types(state, [name for name, _ in listed]), strict=True))
     found = [(share_levels(state, requester), requester) for requester in dict.fromkeys(requesters)]
     found.sort(key=cmp_to_key(_compare))
     ranks: dict[Requester, int] = {}
@@ -254,21 +250,38 @@ def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Reque
     return ranks
 
 
-def _has_one_level(state: State) -> bool:
+def has_one_level(state: State) -> bool:
     """Return whether `quota_share` alone ranks every requester."""
     return is_flat(state) and not state.queue.uses_fair_tree()
 
 
-def _share_keys(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
-    """Scale one level of shares to integers of the same order and ties, which compare much faster."""
-    shares = {requester: quota_share(state, requester[0]) for requester in requesters}
-    # Distinct fractions with denominators below 2^n differ by more than 2^-2n.
-    shift = 2 * max((denominator for _, denominator in shares.values()), default=0).bit_length()
-    infinite = (max((numerator for numerator, _ in shares.values()), default=0) + 1) << shift
-    return {
-        requester: (numerator << shift) // denominator if denominator else infinite
-        for requester, (numerator, denominator) in shares.items()
-    }
+def share_keys(state: State, agent_types: Sequence[str]) -> list[int]:
+    """Scale each `quota_share` to an integer of the same order and ties, which compares much faster."""
+    cache = state.caches.shares
+    if cache.is_contest_stale:
+        contested.refresh(state)
+    keys = cache.keys
+    rows = state.quotas.rows_of(agent_types)
+    work.spend(5 + len(rows) // 2)
+    for row in filterfalse(keys.__contains__, rows):
+        work.spend(10)
+        share = quota_share(state, state.quotas.names[row]) if row >= 0 else ZERO_SHARE
+        if (bits := max(share).bit_length()) > cache.key_bits:
+            cache.key_bits = 2 * bits
+            keys.clear()
+            return share_keys(state, agent_types)
+        # Distinct fractions with denominators below 2^n differ by more than 2^-2n.
+        numerator, denominator = share
+        infinite = 1 << 3 * cache.key_bits
+        keys[row] = (numerator << 2 * cache.key_bits) // denominator if denominator else infinite
+    return list(map(keys.__getitem__, rows))
+
+
+def rank_types(state: State, agent_types: Sequence[str]) -> list[int]:
+    """Return the dense ranks of agent types, if the tree `has_one_level`."""
+    keys = share_keys(state, agent_types)
+    rank_by_key = dict(zip(sorted(dict.fromkeys(keys)), count(), strict=False))
+    return list(map(rank_by_key.__getitem__, keys))
 
 
 def _compare(first: tuple[SharePath, Requester], second: tuple[SharePath, Requester]) -> int:

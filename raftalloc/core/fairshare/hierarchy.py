@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import numpy as np
-
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.state.quotas.shares import Share, max_share
 from raftalloc.core.state.quotas.usage_history import Amounts
@@ -64,7 +62,7 @@ def current_usage(state: State, row: int) -> Amounts:
     """Return a subtree's usage by kind, including amounts held by open reservations."""
     taken = state.quotas.used[row] + state.quotas.held[row]
     models = state.kinds.models  # Their cards are already counted under `gpu`.
-    return {kind: int(taken[kind]) for kind in np.flatnonzero(taken).tolist() if kind not in models}
+    return {kind: taken.item(kind) for kind in taken.nonzero()[0].tolist() if kind not in models}
 
 
 def historical_usage(state: State, row: int) -> tuple[Amounts, int]:

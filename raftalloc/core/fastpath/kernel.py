@@ -56,6 +56,7 @@ from raftalloc.core.state.fleet.node_index import (
     reindex_stale,
 )
 from raftalloc.core.state.fleet.node_search import NO_NODES, add_to_devices
+from raftalloc.core.state.queue.fitting import mark_fitting
 from raftalloc.core.state.quotas.lending import parent_load_delta
 from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
 from raftalloc.core.state.root import State
@@ -69,6 +70,7 @@ LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     eligibility.find_runs,
     eligibility.count_in_sequence,
     node_search.best_node,
+    mark_fitting,
     varints.read_into,
     varints.write_into,
 )

@@ -191,7 +191,7 @@ def capacity_rejection(
         if (column, amount) in demand.provider_parts:
             rows = np.array(ready_providers(state, demand, column), np.int64)
         free = fleet.matrix.free[:, column].take(rows)
-        free_most = int(free.max(initial=0))
+        free_most = max(free.item(free.argmax()), 0) if len(free) else 0
         if free_most >= amount:
             continue
         kind = state.kinds.names[column]

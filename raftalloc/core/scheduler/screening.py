@@ -58,20 +58,18 @@ def select_placeable(state: State, slots: Column, rows: Column) -> Mask:
     if not kinds:
         return np.ones(len(slots), np.bool_)
     work.spend(30 + (len(slots) + len(rows)) // 50)
-    needs = buckets.node_needs_by_kind(slots)
-    # Negative free capacity must not block buckets that do not request that kind.
-    free = np.maximum([state.fleet.matrix.free[:, kind].take(rows) for kind in kinds], 0)
+    free = state.fleet.matrix.free
     placeable: Mask = np.zeros(len(slots), np.bool_)
     if not 0 < len(rows) <= NODES_PER_STEP:
+        needs = buckets.node_needs_by_kind(slots)
         placeable |= ~needs.any(axis=0)  # These need no node, so they pass even if none is left.
-        (useful,) = _fits(needs.min(axis=1, keepdims=True), free).ravel().nonzero()
-        rows = rows.take(useful)
-        free = free.take(useful, axis=1)
+        for kind, least in zip(kinds, needs.min(axis=1).tolist(), strict=True):
+            rows = rows[free[:, kind].take(rows) >= least] if least else rows
     committed_left = COMMITTED_NODES_MAX
     for first in range(0, len(rows), NODES_PER_STEP):
-        fits = _fits(needs, free[:, first : first + NODES_PER_STEP])
+        fits, useful = buckets.fit_on_nodes(slots, rows[first : first + NODES_PER_STEP], free)
         committed = []
-        for index in np.flatnonzero(fits.any(axis=1)).tolist():
+        for index in useful:
             if committed_left and _is_committed(state, rows.item(first + index)):
                 committed.append(index)
                 committed_left -= 1

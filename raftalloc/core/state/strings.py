@@ -94,6 +94,9 @@ class StringPool:
         self._references[string_id] -= 1
         self._released += 1
 
+    def is_referenced(self, string_id: int) -> bool:
+        return self._references[string_id] > 0
+
     def acquire_all(self, texts: Sequence[str], indices: Column) -> Column:
         """Acquire `texts[i]` for each of `indices` in order, looking up each string once."""
         used, inverse = distinct(indices)

@@ -9,7 +9,12 @@ from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model import commands
 from raftalloc.core.model.card_memory import read_sizes
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import Alternative, GangRole, PlacementSpec
+from raftalloc.core.model.placement_spec import (
+    NO_PLACEMENT_SPEC,
+    Alternative,
+    GangRole,
+    PlacementSpec,
+)
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_6
@@ -24,7 +29,7 @@ def cards(name, *gigabytes, model="X"):
     return node(name, (model,) * len(gigabytes), cpu=8, attributes=(("gpu.memory_gb", sizes),))
 
 
-def sized(gigabytes=10, terms=PlacementSpec(), **fields):
+def sized(gigabytes=10, terms=NO_PLACEMENT_SPEC, **fields):
     return allocate(gpu=1000, terms=replace(terms, gpu_memory_mib=gigabytes * 1024), **fields)
 
 

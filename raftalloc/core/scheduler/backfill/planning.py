@@ -32,6 +32,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.fairshare.drf import ranking_quota
 from raftalloc.core.model.commands import LOW, NO_BACKFILL
@@ -293,6 +295,9 @@ def always_counts(state: State, slot: int) -> bool:
 
 def _all_heads_planned(state: State, depth: int) -> bool:
     """Return whether every protected bucket head already has a planned start."""
+    protected_count = min(depth, np.count_nonzero(state.queue.buckets.plannable_slots()))
+    if len(state.planned_starts.by_id) < protected_count:
+        return False
     heads = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
     plans = map(state.planned_starts.by_id.get, islice(heads, depth))
     return all(plan is not None and not _awaits_release(state, plan) for plan in plans)
@@ -351,6 +356,8 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
     quotas = state.quotas
     protected_count = 0
     rank = ranking.QueueRank(state, queued)
+    if queued.request_id not in requests and rank.has_best_class():
+        return
     quota_rivals_left = depth if state.rules.planned_quota else 0
     quota_path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
     for slot in islice(ranking.slots_in_order(state, BUCKET_SCAN_MAX), BUCKET_SCAN_MAX):

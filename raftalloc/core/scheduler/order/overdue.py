@@ -67,7 +67,7 @@ def overdue_slots(state: State) -> SlotMask:
     if not state.rules.overdue_holds or not ageing_ms:
         return np.zeros(len(buckets.status), np.bool_)
     slots: SlotMask = buckets.plannable_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
-    if slots.any():
+    if np.count_nonzero(slots):
         slots &= ranking.slot_classes(state) == OVERDUE
     return slots
 
@@ -144,7 +144,7 @@ def unplanned(
     """
     buckets = state.queue.buckets
     slots = overdue_slots(state)
-    if not slots.any():
+    if not np.count_nonzero(slots):
         return
     # The buckets that wait to repeat a failed search.
     deferred = slots & (buckets.next_plan_ms > state.now_ms)

@@ -38,6 +38,7 @@ it the level that its own wait has earned, which it will have once it is the hea
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import compress
 
 import numpy as np
 
@@ -62,6 +63,8 @@ _Urgency = tuple[int, int, int]
 """`(class, subpriority, -nominal rank)`. The highest is served first."""
 _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
+_SORTED_CLASS_MAX = 1_000
+"""In a class of more buckets, `slots_in_order` selects those of the best share instead of sorting all."""
 
 
 def next_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
@@ -225,11 +228,15 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     # Many slots have the same requester, so rank each distinct requester once.
     numbers = requester_numbers(state, mask)[slots]
     counts = np.bincount(numbers)
-    distinct = np.flatnonzero(counts)
-    requesters = decode_requesters(state, distinct.tolist())
-    by_requester = drf.rank_requesters(state, requesters)
+    (distinct,) = counts.nonzero()
     rank_by_number = np.zeros(len(counts), np.int64)
-    rank_by_number[distinct] = [by_requester[requester] for requester in requesters]
+    if len(distinct) > 1 and drf.has_one_level(state):
+        names = state.queue.buckets.agent_type_names(distinct.tolist())
+        rank_by_number[distinct] = drf.rank_types(state, names)
+    elif len(distinct) > 1:
+        requesters = decode_requesters(state, distinct.tolist())
+        by_requester = drf.rank_requesters(state, requesters)
+        rank_by_number[distinct] = [by_requester[requester] for requester in requesters]
     return rank_by_number[numbers]
 
 
@@ -237,13 +244,15 @@ def slot_classes(state: State, request_ids: Column | None = None) -> Column:
     """Return the class of each slot's head, or of `request_ids`. That of an empty slot is arbitrary."""
     buckets = state.queue.buckets
     levels = buckets.level
-    if request_ids is not None and state.rules.bounded_ageing:
+    if request_ids is not None and state.rules.bounded_ageing and np.count_nonzero(levels):
         # Only a bucket's head is overdue. The requests behind it keep their own priority class.
         levels = levels * (request_ids == buckets.head)
     return _classes(state, buckets.priority, levels)
 
 
 def _classes(state: State, priorities: Column, levels: Column) -> Column:
+    if state.queue.uses_priorities() and not np.count_nonzero(levels):
+        return priorities.copy()
     base = priorities if state.queue.uses_priorities() else state.queue.base_class(CRITICAL)
     return np.minimum(base + levels, OVERDUE)
 
@@ -284,10 +293,7 @@ def _top_ranked(state: State, slots: SlotMask, request_ids: Column) -> SlotMask:
     work.spend(20 + len(slots) // 50)
     if state.queue.settings.order == FIFO:
         return slots
-    # Unselected slots get class 0, which is below every priority.
-    classes = np.where(slots, slot_classes(state, request_ids), 0)
-    highest = classes.item(classes.argmax())
-    slots = classes == highest
+    highest, slots = _top_class(state, slots, request_ids)
     if highest < OVERDUE and state.queue.has_subpriorities():
         subpriorities = state.queue.buckets.subpriority
         slots &= subpriorities == subpriorities[slots].max()
@@ -297,6 +303,31 @@ def _top_ranked(state: State, slots: SlotMask, request_ids: Column) -> SlotMask:
     if highest < OVERDUE and state.queue.uses_shares():
         slots = _lowest_share_slots(state, slots)
     return slots
+
+
+def _top_class(state: State, slots: SlotMask, request_ids: Column) -> tuple[int, SlotMask]:
+    """Return the best class in a non-empty mask, and its slots."""
+    # Unselected slots get class 0, which is below every priority.
+    classes = slot_classes(state, request_ids) * slots
+    highest = classes.item(classes.argmax())
+    return highest, classes == highest
+
+
+def _sort_top_class(state: State, slots: SlotMask, request_ids: Column) -> Column | None:
+    """Return the slots of the best class in order, or None if selecting them share by share is cheaper."""
+    if not (state.queue.uses_shares() and drf.has_one_level(state)):
+        return None
+    highest, front = _top_class(state, slots, request_ids)
+    (tied,) = front.nonzero()
+    if highest == OVERDUE or len(tied) > _SORTED_CLASS_MAX:
+        return None
+    work.spend(20 + len(slots) // 50 + len(tied) // 10)
+    if len(tied) == 1:
+        return tied
+    turns = _differing_turns(state, tied, request_ids)
+    keys = _ranks_in_class(state, front, tied), *(() if turns is None else turns), request_ids[tied]
+    ordered: Column = tied[np.lexsort(keys[::-1])]
+    return ordered
 
 
 def slots_in_order(state: State, count: int) -> Iterator[int]:
@@ -314,6 +345,11 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
             remaining[slot] = False
             count -= 1
             yield slot
+            continue
+        if (ordered := _sort_top_class(state, remaining, arrivals)) is not None:
+            yield from ordered[:count].tolist()
+            remaining[ordered] = False
+            count -= len(ordered)
             continue
         front = _top_ranked(state, remaining, arrivals)
         remaining = remaining & ~front
@@ -337,10 +373,15 @@ def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
     numbers = counts.nonzero()[0].tolist()
     if len(numbers) == 1:
         return slots
-    by_requester = dict(zip(decode_requesters(state, numbers), numbers, strict=True))
     is_lowest = np.zeros(len(counts), np.bool_)
-    for requester in drf.lowest_share_requesters(state, by_requester):
-        is_lowest[by_requester[requester]] = True
+    if drf.has_one_level(state):
+        keys = drf.share_keys(state, state.queue.buckets.agent_type_names(numbers))
+        for number in compress(numbers, map(min(keys).__eq__, keys)):
+            is_lowest[number] = True
+    else:
+        by_requester = dict(zip(decode_requesters(state, numbers), numbers, strict=True))
+        for requester in drf.lowest_share_requesters(state, by_requester):
+            is_lowest[by_requester[requester]] = True
     # The numbers outside the mask may be out of range.
     selected: SlotMask = slots & is_lowest.take(requesters, mode="clip")
     return selected
@@ -401,7 +442,7 @@ def _request_keys(state: State) -> list[Column]:
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
     occupied = queue.buckets.occupied()
     by_slot = np.zeros(len(occupied), np.int64)
-    by_slot[occupied] = _ranks_in_class(state, occupied, np.flatnonzero(occupied))
+    by_slot[occupied] = _ranks_in_class(state, occupied, occupied.nonzero()[0])
     tiers = by_slot[fields.slot]
     # Arrival alone orders the overdue class.
     tiers[classes == OVERDUE] = 0
@@ -409,10 +450,10 @@ def _request_keys(state: State) -> list[Column]:
     tiers -= classes * RANKS_PER_CLASS
     keys = [tiers]
     if len(queue.turns.waiting) > 1:
-        parts = [part for part in queue.turns.table if part.any()]
+        parts = [part for part in queue.turns.table if np.count_nonzero(part)]
         numbers = fields.agent * (classes < OVERDUE) if parts else fields.agent
         keys += [part.take(numbers) for part in parts]
-    requeued = fields.request_id[fields.behind > 0].tolist()
+    requeued = fields.request_id[fields.behind > 0].tolist() if queue.buckets.requeued_count else []
     # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
     for request_id in work.counted(sorted(requeued), 1):
         row = rows[request_id]
@@ -485,6 +526,11 @@ class QueueRank:
         self._queued = queued
         self._turns: dict[tuple[int, bool], AgentTurn] = {}
         self._urgency, self._ranked = self._effective_rank(queued)
+
+    def has_best_class(self) -> bool:
+        """Return whether every bucket is of a lower class, which is cheaper to learn than their order."""
+        classes = slot_classes(self._state)
+        return bool(classes.item(classes.argmax()) < self._urgency[0])
 
     def is_behind(self, pending: PendingRequest) -> bool:
         """Return whether this request ranks after `pending`."""

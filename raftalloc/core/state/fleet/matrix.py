@@ -131,6 +131,8 @@ def score_rows(free: Column, weights: Column) -> Column:
 
 def exact_sum(amounts: Column) -> int:
     """Sum non-negative amounts, adding high and low bits separately to avoid overflow."""
+    if not len(amounts) or amounts.item(amounts.argmax()) * len(amounts) < 1 << 63:
+        return int(amounts.sum())
     # Split in the middle of the 50 bits of `AMOUNT_MAX`, which leaves ample room in both sums.
     low_mask = (1 << 25) - 1
     return (int((amounts >> 25).sum()) << 25) + int((amounts & low_mask).sum())

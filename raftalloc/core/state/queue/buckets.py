@@ -21,7 +21,7 @@ All of this is derived from the pending requests.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -31,6 +31,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.state.queue.agent_turns import AgentLines
+from raftalloc.core.state.queue.fitting import mark_fitting
 from raftalloc.core.state.strings import StringPool
 
 BucketKey = tuple[object, ...]
@@ -314,11 +315,14 @@ class QueueBuckets:
         """Return whether an agent type has pending requests."""
         number = self._types.find(name)
         # An unknown name gives -1, and 0 is the value of every empty slot.
-        return number > 0 and bool((self.agent_type == number).any())
+        return number > 0 and self._types.is_referenced(number)
 
     def agent_type_name(self, number: int) -> str:
         """Decode a value from the `agent_type` array."""
         return self._types.text(number)
+
+    def agent_type_names(self, numbers: list[int]) -> Sequence[str]:
+        return self._types.texts(numbers)
 
     def at(self, slot: int) -> QueueBucket:
         """Return the bucket in an occupied slot."""
@@ -413,7 +417,16 @@ class QueueBuckets:
 
     def node_needs_by_kind(self, slots: Column) -> Column:
         """Return the amounts requested of a node, of shape (`node_kinds`, slots)."""
-        return np.array([self._node_needs[:, kind].take(slots) for kind in self._node_kinds])
+        return self._node_needs.T.take(self.node_kinds(), axis=0).take(slots, axis=1)
+
+    def fit_on_nodes(self, slots: Column, rows: Column, free: Column) -> tuple[Mask, list[int]]:
+        """Return whether each node demand fits, of shape (rows, slots), and the lines on which any does."""
+        work.spend(10 + len(self._node_kinds) * len(slots) * len(rows) // 1_000)
+        fits = np.zeros((len(rows), len(slots)), np.bool_)
+        useful = np.zeros(len(rows), np.bool_)
+        kinds = np.array(self.node_kinds(), np.int64)
+        mark_fitting.run(slots, rows, kinds, self._node_needs, free, fits, useful)
+        return fits, useful.nonzero()[0].tolist()
 
     def provider_needs(self, slots: Column) -> Column:
         """Return the amounts requested of providers, of shape (slots, all kinds)."""

@@ -81,6 +81,8 @@ class ShareCache:
 
     Attributes:
         by_row: Each quota's share.
+        keys: Those shares as integers of the same order; see `drf.share_keys`.
+        key_bits: A bound on the bits of their numerators and denominators.
         groups: Rescaled usage of a quota's children, for hierarchical DRF.
         paths: Share paths, by top-level row and then by (row, kind).
         dominant: By demand, the kind column of which it takes the largest share.
@@ -104,6 +106,8 @@ class ShareCache:
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
+    keys: dict[int, int] = field(default_factory=dict)
+    key_bits: int = 0
     groups: dict[int, Any] = field(default_factory=dict)
     paths: dict[int, dict[tuple[int, int], SharePath]] = field(default_factory=dict)
     dominant: dict[Vector, int] = field(default_factory=dict)
@@ -125,6 +129,7 @@ class ShareCache:
     def clear(self) -> None:
         """Drop everything after a change to the weights, the tree or the fleet."""
         self.by_row.clear()
+        self.keys.clear()
         self.groups.clear()
         self.paths.clear()
         self.dominant.clear()
@@ -147,6 +152,7 @@ class ShareCache:
         self.is_contest_stale = True
         for row in chain:
             self.by_row.pop(row, None)
+            self.keys.pop(row, None)
             self.groups.pop(row, None)
             self.paths.pop(row, None)
             if row in self.watched:

@@ -16,7 +16,8 @@ index of its last change, or 0 if it is implicit or unversioned.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import repeat
 from typing import TypeVar
 
 import numpy as np
@@ -121,6 +122,10 @@ class Quotas:
         self.add(DEFAULT, parent=0, implicit=False)
 
     # Queries.
+
+    def rows_of(self, names: Iterable[str]) -> list[int]:
+        """Return `row` for each name."""
+        return list(map(self._rows.get, names, repeat(-1)))
 
     def row(self, name: str) -> int:
         """Return a quota's row, or -1."""
