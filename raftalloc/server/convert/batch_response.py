@@ -37,7 +37,8 @@ from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
-from raftalloc.core.model.records import DONE, GRANTED, REJECTED
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED
+from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import (
     STRING_COLUMNS,
     AllocationBatch,
@@ -102,6 +103,11 @@ class _Candidates(NamedTuple):
     is_renewal: Mask
 
 
+_SORTED_POSITIONS_MIN: Final = 32
+_SORTED_QUEUE_MAX: Final = 100_000
+"""Unlike the scans, a sort cannot pause for the event loop."""
+
+
 def build_response(
     state: State, rows: ParsedBatch, result: ProposalResult | None
 ) -> allocator_pb2.ApplyResponse:
@@ -118,6 +124,7 @@ def build_response(
         message.index = result.index
         message.at_ms = result.at_ms
         part_start = 0
+        other_offsets: list[int] = []
         outcomes = result.outcomes
         is_whole_request = rows.row_numbers == range(rows.count)  # `arange` is much faster.
         row_numbers = np.arange(rows.count) if is_whole_request else np.array(rows.row_numbers)
@@ -127,10 +134,12 @@ def build_response(
             candidates = _classify_outcomes(state, rows, part, part_start)
             part_end = part_start + len(candidates.is_grant)
             is_encoded = table.add(row_numbers[part_start:part_end], candidates, result, part_start)
-            for offset in (part_start + np.flatnonzero(~is_encoded)).tolist():
-                row = rows.row_numbers[offset]
-                others[row] = _row_outcome(row, state, rows.envelopes[offset], result, offset)
+            other_offsets += (part_start + np.flatnonzero(~is_encoded)).tolist()
             part_start = part_end
+        pending = _look_up_queued(state, result, other_offsets)
+        for offset in other_offsets:
+            row = rows.row_numbers[offset]
+            others[row] = _row_outcome(row, state, rows.envelopes[offset], result, offset, pending)
     # Merging encoded bytes fills the repeated fields without a Python object per value.
     message.MergeFromString(table.serialize())
     for row in sorted(others):
@@ -288,8 +297,26 @@ def _replacement(state: State, command: Release) -> int:
     return state.allocations.tombstones.replacement_of(command.allocation_id)
 
 
+def _look_up_queued(
+    state: State, result: ProposalResult, offsets: list[int]
+) -> dict[int, PendingRequestView]:
+    """Return the queued requests by ID, if there are so many that one sort beats a scan for each position."""
+    if len(offsets) < _SORTED_POSITIONS_MIN:
+        return {}
+    outcomes = (result.outcomes[offset] for offset in work.counted(offsets, 3))
+    queued = [outcome.subject for outcome in outcomes if outcome.status == QUEUED]
+    if len(queued) < _SORTED_POSITIONS_MIN or len(state.queue.requests) > _SORTED_QUEUE_MAX:
+        return {}
+    return {each.request_id: each for each in views.pending_by_ids(state, queued)}
+
+
 def _row_outcome(
-    row: int, state: State, envelope: CommandEnvelope, result: ProposalResult, offset: int
+    row: int,
+    state: State,
+    envelope: CommandEnvelope,
+    result: ProposalResult,
+    offset: int,
+    pending: dict[int, PendingRequestView],
 ) -> allocator_pb2.RowOutcome:
     """Build the message that a single call would have returned for this row."""
     work.spend(10)
@@ -298,7 +325,7 @@ def _row_outcome(
     message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
         # This covers a rejection too. Building and copying each cost work per allocation.
-        response = allocate_response(state, envelope, result, offset)
+        response = allocate_response(state, envelope, result, offset, pending.get(outcome.subject))
         work.spend(2 * outcome.count)
         message.allocate.CopyFrom(response)
         work.spend(2 * outcome.count)

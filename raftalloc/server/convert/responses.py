@@ -510,9 +510,16 @@ def queued_to_proto(
 
 
 def allocate_response(
-    state: State, envelope: CommandEnvelope, result: ProposalResult, row: int
+    state: State,
+    envelope: CommandEnvelope,
+    result: ProposalResult,
+    row: int,
+    pending: records.PendingRequestView | None = None,
 ) -> allocator_pb2.AllocateResponse:
-    """Build the granted, queued or rejected response for the command at `row` of `result`."""
+    """Build the granted, queued or rejected response for the command at `row` of `result`.
+
+    Pass `pending` if the request has already been looked up.
+    """
     work.spend()
     outcome = result.outcomes[row]
     assert isinstance(envelope.command, Allocate)
@@ -529,7 +536,7 @@ def allocate_response(
         may_wait = state.rules.flexible_draws or not envelope.command.reservation_id
         response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=may_wait))
         return response
-    pending = views.pending_request(state, outcome.subject)
+    pending = pending or views.pending_request(state, outcome.subject)
     if outcome.status == records.QUEUED:
         response.queued.request_id = outcome.subject
         if pending is not None:
