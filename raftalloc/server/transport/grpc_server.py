@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections import deque
 from contextlib import aclosing
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -21,6 +23,7 @@ from raftalloc.api import multiplex
 from raftalloc.api.flow_control import FLOW_CONTROL_OPTIONS
 from raftalloc.errors import Overloaded, Unauthenticated, Unavailable
 from raftalloc.runtime.memory import drop_tracebacks
+from raftalloc.runtime.system import SystemClock
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.security.serials import read_serial_and_expiry
 from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
@@ -39,7 +42,10 @@ if TYPE_CHECKING:
 
 STREAMS_MAX: Final = 8_192
 """Open calls per connection. It also bounds calls that never send a request, which are not shed."""
-HANDSHAKE_MS: Final = 3_000
+HANDSHAKE_MS: Final = 5_000
+"""Outlasts the client's connect timeout. Handshakes queue in a surge, and a dropped one is started again."""
+RELOADS_PER_SECOND_MAX: Final = 16
+"""Each system call of a reload waits for the GIL again, while gRPC's threads queue behind it."""
 PING_INTERVAL_MS_MIN: Final = 5_000
 _CONNECTING_METHODS: Final = (
     "Calls/Multiplex",
@@ -327,6 +333,8 @@ def build_server_credentials(
 ) -> grpc.ServerCredentials:
     """Build TLS credentials that pick up rotated files for new connections."""
     pem = files.pem
+    clock = SystemClock()
+    reloaded_at = deque([-math.inf] * RELOADS_PER_SECOND_MAX, RELOADS_PER_SECOND_MAX)
 
     def current() -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration([(pem.key, pem.certificate)], pem.ca)
@@ -335,7 +343,9 @@ def build_server_credentials(
         """Reload changed files. Runs on a gRPC thread before each handshake."""
         nonlocal pem
         on_handshake()
-        files.reload()
+        if (now := clock.monotonic()) - reloaded_at[0] >= 1:
+            reloaded_at.append(now)
+            files.reload()
         # Another user of `files` may have reloaded them since the last handshake.
         previous, pem = pem, files.pem
         return None if pem == previous else current()

@@ -67,7 +67,7 @@ def test_provider_only_allocation_has_no_node(harness):
     harness.submit_at(1002, provider("p", api_quota=1000), allocate("b", api_quota=500))
     ((found),) = views.allocations(harness.state, agent_id="b")
     assert (found.node_id, found.suppliers) == ("", ("p",))
-    assert views.allocations(harness.state, node_id="p") == []
+    assert views.allocations(harness.state, node_id="p") == [found]
     assert not_none(views.node(harness.state, "p")).allocations == 1
 
 
