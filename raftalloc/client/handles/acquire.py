@@ -30,6 +30,7 @@ from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import (
     Rejected,
+    Unavailable,
 )
 
 if TYPE_CHECKING:
@@ -181,7 +182,8 @@ class Acquirer:
             return Decision(allocations, None, waited, allocations[0].index)
         ended = types_pb2.Allocation()
         if not allocations:
-            ended = await deadline.read(partial(self._look_up, queued.request_id))
+            with contextlib.suppress(Unavailable):  # The record only adds detail to the rejection.
+                ended = await deadline.read(partial(self._look_up, queued.request_id))
         if ended.end_reason == CANCELLED and not cancel_index:
             return Decision((), _cancellation(ended), waited, response.index)
         refusal = _rejection_if_ended(ended, request.count) or _timeout_rejection(

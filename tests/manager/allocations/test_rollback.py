@@ -61,6 +61,8 @@ def short_timeout(manager):
     with pytest.MonkeyPatch.context() as patch:
         for client in (manager.client, manager._connect().background.client):
             patch.setattr(client._caller, "_timeout", 0.5)
+            # Otherwise a request with `wait` would not fail.
+            patch.setattr(client._caller.outages, "expects_recovery", lambda: False)
         yield
 
 
