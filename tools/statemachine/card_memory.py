@@ -49,7 +49,9 @@ class CardMemoryCheck:
         in_first_role = request.count - sum(role.count for role in terms.roles)
         if grant.alternative or grant.allocation_id - grant.request_id >= in_first_role:
             return
-        is_named_draw = request.reservation_id or getattr(request, "reservation", "")
+        is_named_draw = request.reservation_id or (
+            isinstance(request, Allocate) and request.reservation
+        )
         if not terms.unplaced:
             self._check(grant, terms.gpu_memory_mib, is_least=not (request.gang or is_named_draw))
 

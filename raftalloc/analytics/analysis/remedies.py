@@ -31,7 +31,7 @@ from raftalloc.core.model.commands import IN
 from raftalloc.core.model.constraints import NODE_ID_KEY
 from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.gpu_models import requested_kind
-from raftalloc.core.model.quantities import NODE, unit_scale
+from raftalloc.core.model.quantities import NODE, format_quantity, unit_scale
 
 _STEPS: Final = 200
 _SAMPLE_MAX: Final = 50
@@ -54,6 +54,10 @@ class Remedies:
         if cause.type == blockers.PLACEMENT and rows:
             need = rows[0].need
             size = describe_vector(need.demand, " or ".join(need.gpu_models))
+            if need.gpu_memory_mib:
+                size += (
+                    f", on a card of at least {format_quantity('memory', need.gpu_memory_mib)} GB"
+                )
             if need.members > 1:
                 return Bottleneck(
                     suggestion=f"correct the gangs, or add nodes until {need.members} members fit ({size} each)"

@@ -415,7 +415,8 @@ class Change:
       `amount`.
     - `FREE`, `GROW`: free or add `amount` of capacity on `subject`.
     - `READY`: make `subject` schedulable.
-    - `ADD`: add a matching node or provider with `amount` (one change per kind).
+    - `ADD`: add a matching node or provider with `amount` (one change per kind). Its GPU must have at
+      least `card_mib` of memory.
     - `FEWER`: request `amount` fewer members, or lower `gang_min` if that is the subject.
     - `SHORTER`: request a duration of at most `amount` ms.
     - `ATTRIBUTE`: give all nodes the same value for attribute `subject`.
@@ -433,6 +434,7 @@ class Change:
     alternative: int = 0
     rule: str = ""
     request_ids: tuple[int, ...] = ()
+    card_mib: int = 0
 
 
 @dataclass(frozen=True, slots=True)

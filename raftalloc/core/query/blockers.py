@@ -148,7 +148,15 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         _analyze_choice(state, queued, choice, allowed_nodes)
         for _, choice in choices or [(queued, demand)]
     ]
-    return _any_of(analyses)
+    return _with_card_size(_any_of(analyses), min(demand.spec.card_range, default=0))
+
+
+def _with_card_size(analysis: BlockerSets, card_mib: int) -> BlockerSets:
+    changes = tuple(
+        replace(each, card_mib=card_mib) if (each.what, each.kind) == (ADD, GPU) else each
+        for each in analysis.changes
+    )
+    return replace(analysis, changes=changes)
 
 
 def _analyze_choice(

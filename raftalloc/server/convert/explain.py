@@ -17,7 +17,13 @@ from raftalloc.core.model import records
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import AWAITING_NODE, Preempting
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
-from raftalloc.core.model.quantities import NODE, display_unit, format_quantity, kind_scope
+from raftalloc.core.model.quantities import (
+    NODE,
+    display_unit,
+    format_quantity,
+    kind_scope,
+    unit_scale,
+)
 from raftalloc.core.model.rejections import (
     POOL_DEDICATED,
     RESERVATION_EXHAUSTED,
@@ -180,6 +186,8 @@ def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
 def _format_amount(change: records.Change) -> str:
     """Format a remedy's amount: `3 cores`, `2 GB of memory`, or `1.5h of gpu` for a budget."""
     kind = change.kind
+    if change.card_mib:
+        return f"a GPU with at least {-(-change.card_mib // unit_scale('memory'))} GB of memory"
     if change.what == records.RAISE_BUDGET:
         _, unit = budget_unit(kind)
         amount = f"{format_unit_seconds(kind, change.amount)} {unit}".rstrip()

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.core import work
 from raftalloc.core.codec import entries
-from raftalloc.core.model.commands import Allocate
+from raftalloc.core.decide.allocations import to_queued
+from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.service.reads.forecast import HYPOTHETICAL, NOT_READY, TOO_FAR
 from raftalloc.service.reads.start_ranges import StartRange
 
@@ -115,6 +116,8 @@ def _find_targets(
     if request:
         command = entries.decode_entry(request).envelopes[0].command
         assert isinstance(command, Allocate)
+        if command.terms.gpu_memory_mib:  # Its class is that of the share that it would wait for.
+            command = replace(command, demand=to_queued(state, command, Origin()).demand)
         return {HYPOTHETICAL: _Target(command, now_ms, now_ms + command.wait_ms)}
     return {
         each: _Target(pending.queued, pending.queued_ms, pending.queued.deadline_ms)
@@ -134,7 +137,7 @@ def _rank(request: Allocate | Queued) -> tuple[int, int]:
 
 
 def _placement(request: Allocate | Queued) -> Hashable:
-    return request.terms.pool, request.gpu_models, request.constraints
+    return request.terms.pool, request.gpu_models, request.terms.gpu_memory_mib, request.constraints
 
 
 def _class_of(request: Allocate | Queued) -> RequestClass:

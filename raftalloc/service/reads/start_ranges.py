@@ -340,7 +340,11 @@ def _build_request(arrival: Arrival, model: Queued | None) -> Allocate:
         gpu_models=model.gpu_models if GPU in dict(demand) else (),
         constraints=model.constraints,
         policy=model.policy,
-        terms=PlacementSpec(pool=model.terms.pool, tolerations=model.terms.tolerations),
+        terms=PlacementSpec(
+            pool=model.terms.pool,
+            tolerations=model.terms.tolerations,
+            gpu_memory_mib=model.terms.gpu_memory_mib if demand == model.demand else 0,
+        ),
     )
 
 

@@ -161,6 +161,18 @@ def test_a_shortage_of_one_gpu_model_is_blamed_on_gpus():
     assert [each.description for each in rank(log)] == ["A100 gpu capacity"]
 
 
+@pytest.mark.parametrize("wait_ms", [0, HOUR * 1000])
+def test_advice_for_gpu_memory_adds_only_cards_that_are_large_enough(wait_ms):
+    small = node("small", ("T4",) * 8, attributes=(("gpu.memory_gb", "16"),))
+    log = RecordedLog(small, node("large", ("A100",), attributes=(("gpu.memory_gb", "80"),)))
+    terms = PlacementSpec(gpu_memory_mib=40 * 1024)
+    log.at(1, *[allocate(gpu=1000, terms=terms, wait_ms=wait_ms)] * 4)
+    log.at(30)
+    (bottleneck,) = rank(log)
+    assert "A100" in bottleneck.suggestion
+    assert bottleneck.increase == 1
+
+
 def test_a_request_behind_a_planned_start_shares_its_cause():
     log, waits = RecordedLog(node("n", ("T4",), cpu=4000)), {"wait_ms": HOUR * 1000}
     log.at(1, allocate(gpu=1000, duration_ms=60_000), allocate(cpu=4000, gpu=1000, **waits))

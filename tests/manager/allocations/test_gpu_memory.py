@@ -248,3 +248,9 @@ def test_waiting_size_gets_a_new_card_without_listing_nodes(mixed, monkeypatch):
     declare(mixed, "new", "80", "A100")
     (granted,) = mixed.run(allocator.get_many([queued.request_id]))
     assert (granted.node_id, granted.resources["gpu"]) == ("new", 125)
+
+
+def test_remedy_for_a_size_names_the_card_to_add(mixed):
+    request = ResourceRequest(agent_id="a", resources={"gpu": "20Gi"})
+    (change,) = mixed.explain(request).changes
+    assert "a GPU with at least 20 GB" in change.message

@@ -197,7 +197,7 @@ class Inventory:
         mask &= fleet.constraint_mask(need.constraints + pool)
         mask &= fleet.count_untolerated_taints(need.tolerations) == 0
         if need.amount(GPU):
-            mask &= fleet.model_mask(need.gpu_models).any(axis=1)
+            mask &= fleet.model_mask(*need.cards).any(axis=1)
         return mask
 
     def events(self) -> Iterator[Event]:
@@ -325,7 +325,7 @@ class Candidates:
         unallocated = capacity - inventory.allocated[cells]
         free = unallocated - inventory.reserved[cells]
         if GPU in parts:
-            devices = fleet.model_mask(need.gpu_models)[rows].sum(axis=1)
+            devices = fleet.model_mask(*need.cards)[rows].sum(axis=1)
             capacity[:, self.kinds.index(GPU)] = devices * DEVICE_UNITS
         fits = self.members(capacity) > 0
         self.rows, self.capacity = rows[fits], capacity[fits]

@@ -9,6 +9,7 @@ from typing import Final, cast
 from raftalloc.analytics.rollups.demand import requested_pool
 from raftalloc.core.codec import entries
 from raftalloc.core.model.blockers import refused_blocker
+from raftalloc.core.model.card_memory import CARD_MIB_MAX
 from raftalloc.core.model.commands import Allocate, Command, Constraint
 from raftalloc.core.model.events import Queued, Refused
 from raftalloc.core.model.gpu_models import requested_kind
@@ -34,6 +35,7 @@ class Need:
     constraints: tuple[Constraint, ...] = ()
     tolerations: tuple[Toleration, ...] = ()
     duration_ms: int = 0
+    gpu_memory_mib: int = 0
 
     @classmethod
     def of(cls, request: Allocate | Queued) -> Need:
@@ -45,6 +47,7 @@ class Need:
             (terms.gang_min or request.count) if request.gang else 1,
             request.constraints,
             terms.tolerations,
+            gpu_memory_mib=terms.gpu_memory_mib,
         )
 
     @classmethod
@@ -53,6 +56,11 @@ class Need:
 
     def encode(self) -> str:
         return encode_nested(self)
+
+    @property
+    def cards(self) -> tuple[tuple[str, ...], tuple[int, ...]]:
+        """The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
+        return self.gpu_models, (self.gpu_memory_mib, CARD_MIB_MAX) if self.gpu_memory_mib else ()
 
     def amount(self, kind: str) -> int:
         return dict(self.demand).get(requested_kind(kind), 0)

@@ -32,6 +32,7 @@ from raftalloc.analytics.rollups.labels import Labels
 from raftalloc.analytics.rollups.measures import BLOCKER, CAUSE, EPOCH, FLEET, NEED, PATH, POOL
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import Blocker
+from raftalloc.core.model.card_memory import share_of
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.events import Queued, Refused
@@ -269,7 +270,19 @@ class Shortages:
 
     def _form(self, request: Allocate | Queued, recorded: str) -> Form:
         path = self._labels.payers.path(request.agent_type)
-        return Form(path, Need.of(request).encode(), recorded)
+        need = Need.of(request)
+        if need.gpu_memory_mib and isinstance(request, Allocate):
+            need = self._with_share(need)
+        return Form(path, need.encode(), recorded)
+
+    def _with_share(self, need: Need) -> Need:
+        """Replace the whole card of a command for GPU memory with the share that it would wait for."""
+        fleet = self._inventory.fleet
+        is_suitable = fleet.model_mask(*need.cards) & self._inventory.accepted(need, GPU)[:, None]
+        if not is_suitable.any():
+            return need
+        share = share_of(need.gpu_memory_mib, int(fleet.device_mib[is_suitable].min()))
+        return replace(need, demand=tuple((dict(need.demand) | {GPU: share}).items()))
 
     def _path(self, form: Form) -> tuple[str, ...]:
         """Return the quota path in the present tree."""

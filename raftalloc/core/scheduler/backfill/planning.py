@@ -295,7 +295,7 @@ def always_counts(state: State, slot: int) -> bool:
 
 def _all_heads_planned(state: State, depth: int) -> bool:
     """Return whether every protected bucket head already has a planned start."""
-    protected_count = min(depth, np.count_nonzero(state.queue.buckets.plannable_slots()))
+    protected_count = min(depth, int(np.count_nonzero(state.queue.buckets.plannable_slots())))
     if len(state.planned_starts.by_id) < protected_count:
         return False
     heads = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
