@@ -296,8 +296,13 @@ class Tools:
         return job_variables(allocation, allocation.cuda_visible_devices, suppliers)
 
     async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
+        # A request that lapsed has been submitted again, with a new ID.
+        known = await self._find_pending(ticket, ticket.id) if ticket.id else None
+        return known or await self._find_pending(ticket, request_id=0)
+
+    async def _find_pending(self, ticket: _Ticket, request_id: int) -> types_pb2.Allocation | None:
         request = allocator_pb2.ListRequest(
-            agent_id=self._agent_id, state=types_pb2.Allocation.STATE_WAITING
+            agent_id=self._agent_id, request_id=request_id, state=types_pb2.Allocation.STATE_WAITING
         )
         pending = [each async for each in ticket.client.allocator.list_all(request)]
         for each in pending:
