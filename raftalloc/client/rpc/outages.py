@@ -6,7 +6,8 @@ import logging
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.client.rpc.channels import Untrusted, WrongName
-from raftalloc.errors import NoLeader, NotLeader, Overloaded, RaftallocError
+from raftalloc.client.rpc.status import is_handshake_timeout
+from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, Overloaded, RaftallocError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,6 +39,8 @@ class Outages:
         self._untrusted: set[str] = set()
         self.find_known_cluster: Callable[[], KnownCluster | None] = lambda: None
         self.is_client_closed = False
+        self.is_congested = False
+        """Whether the latest attempt timed out or was shed, so that more attempts would add to a load."""
 
     @property
     def duration_s(self) -> float:
@@ -53,6 +56,8 @@ class Outages:
         if self._started_at is None or self._now() > self._failed_at + FAILURE_GAP_S_MAX:
             self._started_at = self._now()
         self._failed_at = self._now()
+        is_slow = isinstance(error, OutcomeUnknown) or is_handshake_timeout(str(error))
+        self.is_congested = is_slow or isinstance(error, Overloaded)
         if isinstance(error, NoLeader | NotLeader | Overloaded):
             self._members.was_reached = True
             self._untrusted.clear()

@@ -29,6 +29,8 @@ CHECK_AFTER_S: Final = 0.75
 HEALTH_TIMEOUT_S: Final = 0.5
 DIRECT_HEALTH_TIMEOUT_S: Final = 2.0
 """A silent replica is more often busy than cut off, and handshakes would add to its load."""
+DIRECT_DIAL_PAUSE_S: Final = 30.0
+"""The time without a second connection to one replica, after one that did not help."""
 DIAL_TIMEOUT_S_MIN: Final = 1.0
 DIAL_TIMEOUT_S_MAX: Final = 4.0
 """The timeout and the pause after it double, because every client redials during an outage."""
@@ -49,6 +51,8 @@ class Redialer:
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._dial_timeout_s = DIAL_TIMEOUT_S_MIN
+        self._next_direct_dial_at = 0.0
+        self._was_answered = False
         self._is_closed = False
 
     def __enter__(self) -> None:
@@ -58,6 +62,7 @@ class Redialer:
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         self._waiting -= 1
         self._has_response |= error_type is None
+        self._was_answered |= error_type is None
 
     def record_refusal(self) -> None:
         """Note a call that the replica could not serve, or did not answer in time."""
@@ -101,27 +106,37 @@ class Redialer:
             self._dial_timeout_s = min(2 * timeout_s, DIAL_TIMEOUT_S_MAX)
             await asyncio.sleep((timeout_s - DIAL_TIMEOUT_S_MIN) * jitter())
 
+    def _may_dial_directly(self, now: float) -> bool:
+        """Return whether a second connection to one replica could help. A closed one reopens anyway."""
+        return self._channels.is_open() and now >= self._next_direct_dial_at
+
     async def _ensure_serving(self, dial_timeout_s: float) -> bool:
         """Switch to a new connection if only that is serving. Return whether either is."""
         is_direct = not self._may_be_balanced()
-        if is_direct and not self._channels.is_open():  # The next call dials anyway.
+        now = asyncio.get_running_loop().time
+        if is_direct and not self._may_dial_directly(now()):
             return False
         with self._channels.current() as current:
             health = asyncio.create_task(
                 _is_serving(current, None, is_direct), name="redial-health"
             )
             try:
-                timeout_s = DIRECT_HEALTH_TIMEOUT_S if is_direct else HEALTH_TIMEOUT_S
+                is_patient = is_direct or not self._was_answered
+                timeout_s = DIRECT_HEALTH_TIMEOUT_S if is_patient else HEALTH_TIMEOUT_S
                 await asyncio.wait([health], timeout=timeout_s)
                 if health.done() and health.result():
                     return True
                 if is_direct and (health.done() or self._has_response):
                     return self._has_response
+                if not (is_direct or self._may_be_balanced()):  # The members have become known.
+                    return False
+                self._next_direct_dial_at = now() + DIRECT_DIAL_PAUSE_S
                 with self._channels.dial() as spare:
                     is_spare_serving = await _is_serving(spare, dial_timeout_s, is_direct)
                     if health.done() and health.result():  # The replica was only slow.
                         return True
                     if is_spare_serving:
+                        self._next_direct_dial_at = 0.0
                         self._channels.adopt(spare, replacing=current)
                         if not health.done():  # Its calls would wait for their timeouts.
                             current.abandon()

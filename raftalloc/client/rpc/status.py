@@ -161,6 +161,12 @@ def is_connection_refused(details: str) -> bool:
     )
 
 
+def is_handshake_timeout(details: str) -> bool:
+    """Recognize the text of gRPC, which closes its own endpoint when the time to connect is over."""
+    lowered = details.lower()
+    return "handshake" in lowered and ("endpoint closing" in lowered or "timed out" in lowered)
+
+
 def _shorten_details(text: str) -> str:
     """Shorten gRPC's verbose text for a refused connection."""
     return "connection refused" if is_connection_refused(text) else text

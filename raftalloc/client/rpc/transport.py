@@ -28,6 +28,7 @@ from raftalloc.client.rpc.status import (
     Reconnected,
     from_rpc_error,
     is_connection_refused,
+    is_handshake_timeout,
     parse_trailers,
 )
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
@@ -229,7 +230,7 @@ class GrpcTransport:
 
     def _on_stream_end(self, stream: CallStream) -> None:
         if stream.error is not None:
-            self._drop_if_refused(stream.channel, stream.error)
+            self._drop_if_unconnected(stream.channel, stream.error)
         # A cancelled task means a shutdown, unless the connection was found dead.
         is_shutdown = self._closed or (stream.task.cancelled() and not stream.is_dead)
         if stream.has_announced_members and not is_shutdown:
@@ -260,14 +261,19 @@ class GrpcTransport:
     def _recover(self, channel: Channel, error: grpc.aio.AioRpcError) -> bool:
         """Replace a failed channel if that helps, and return whether its TLS files were outdated."""
         is_renewed = self._channels.recover(channel, error)
-        self._drop_if_refused(channel, error)
+        self._drop_if_unconnected(channel, error)
         return is_renewed
 
-    def _drop_if_refused(self, channel: Channel, error: grpc.aio.AioRpcError) -> None:
-        is_current = channel is self._channel and not self._channels.is_open()
-        if is_current and is_connection_refused(error.details() or ""):
+    def _drop_if_unconnected(self, channel: Channel, error: grpc.aio.AioRpcError) -> None:
+        """Stop gRPC from redialling a replica that is stopped, or too busy for a handshake."""
+        if channel is not self._channel or self._channels.is_open():
+            return
+        details = error.details() or ""
+        if is_connection_refused(details):
             self._channels.drop(channel)
             self._closed_port = self._closed_port or ClosedPort(self.address)
+        elif is_handshake_timeout(details):
+            self._channels.drop(channel)
 
     def _on_members(self, addresses: Sequence[str]) -> None:
         if self._members is not None:

@@ -3,13 +3,13 @@
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
-from types import SimpleNamespace
 
 import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.handles.waiting import joining, polls, renewals
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
@@ -221,15 +221,12 @@ def test_request_fails_when_its_wait_leaves_no_time_to_retry(with_managers, netw
 
 
 def test_time_spent_joining_counts_against_the_wait(with_managers, network, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 0)
-    monkeypatch.setattr("raftalloc.client.handles.waiting.deadline._CLOCK", clock)
-
     async def scenario(manager, _):
         await manager.acquire(cpu=CORES, **TEAM)
         network.lost_responses.add("Allocate")
         waiter = asyncio.create_task(manager.acquire(cpu=1, wait="1h", **TEAM))
         await until(lambda: network.answered["Allocate"] > 1)
-        clock.monotonic = lambda: 3600
+        monkeypatch.setattr(WaitDeadline, "remaining_s", 0.0)
         network.lost_responses.clear()
         with pytest.raises(Rejected, match="waited"):
             await waiter

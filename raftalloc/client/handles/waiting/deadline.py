@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
-from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -22,21 +22,24 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PAUSE_S_MAX: Final = 1.0
+CONGESTED_PAUSE_S_MAX: Final = 30.0
+"""After timeouts, the pause grows with each round, until few enough clients are trying at once."""
 ROUND_S_MIN: Final = 0.1
 """A shorter round would probably time out, and leave the outcome of a write unknown."""
-_CLOCK: Final = SystemClock()
 
 
 class WaitDeadline:
-    """The end of a wait that starts now. Create it on any thread, and use it on the client's loop."""
+    """The end of a wait that starts now. Use it on the client's loop."""
 
-    def __init__(self, client: Client, wait_ms: int) -> None:
+    def __init__(self, client: Client, wait_ms: int, now: Callable[[], float] = loop_time) -> None:
+        """On another loop, pass the clock of the client's as `now`."""
+        self._now = now
         self._caller = client._caller
-        self._ends_at = _CLOCK.monotonic() + wait_ms / 1000
+        self._ends_at = self._now() + wait_ms / 1000
 
     @property
     def remaining_s(self) -> float:
-        return max(self._ends_at - _CLOCK.monotonic(), 0.0)
+        return max(self._ends_at - self._now(), 0.0)
 
     async def read(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call that is safe to repeat and to cancel."""
@@ -57,11 +60,13 @@ class WaitDeadline:
         outages = self._caller.outages
         seconds = None
         is_unknown = False
+        rounds = 0
         while True:
+            rounds += 1
             try:
                 return await attempt(seconds)
             except (Unavailable, OutcomeUnknown) as error:
-                pause_s = self._choose_pause(error)
+                pause_s = self._choose_pause(error, rounds)
                 if pause_s is None and is_unknown and isinstance(error, Unavailable):
                     message = f"an earlier attempt may have been applied; {error}"
                     raise OutcomeUnknown(message) from error
@@ -74,11 +79,12 @@ class WaitDeadline:
                 raise closed_error()
             seconds = min(max(self.remaining_s, ROUND_S_MIN), self._caller.timeout)
 
-    def _choose_pause(self, error: RaftallocError) -> float | None:
+    def _choose_pause(self, error: RaftallocError, rounds: int) -> float | None:
         """Return the seconds until the next round, or None to give up."""
         required_s = error.retry_after if isinstance(error, Overloaded) else 0.0
         spare_s = self.remaining_s - required_s - ROUND_S_MIN
         if spare_s <= 0 or not self._caller.outages.expects_recovery():
             return None
-        spread_s = max(required_s, min(PAUSE_S_MAX, self._caller.timeout))
+        longest_s = CONGESTED_PAUSE_S_MAX if self._caller.outages.is_congested else PAUSE_S_MAX
+        spread_s = max(required_s, min(longest_s, rounds * self._caller.timeout))
         return required_s + jitter() * min(spread_s, spare_s / 2)
