@@ -65,7 +65,7 @@ CASES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(("rule", "version"), [case for case in CASES if case not in WITHOUT_LOG])
 def test_flipping_a_rule_changes_a_recorded_log(rule, version, monkeypatch):
     log = LOGS_BY_RULE[rule][str(version)] if version < 3 else f"rules{version}/named/{rule}"

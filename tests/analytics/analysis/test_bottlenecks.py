@@ -25,6 +25,7 @@ from raftalloc.replay.counterfactual.effect import replay_relief
 from tests.analytics.analysis.recorded import EPOCH_MS, HOUR, RecordedLog
 from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, quota, reserve
+from tests.marks import heavy_after_first
 
 GB = 1024
 IN_BATCH_POOL = (("pool", "batch"),)
@@ -107,7 +108,9 @@ PLANTED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wait_ms", [HOUR * 1000, 0], ids=["waits", "rejections"])
+@pytest.mark.parametrize(
+    "wait_ms", heavy_after_first([HOUR * 1000, 0]), ids=["waits", "rejections"]
+)
 @pytest.mark.parametrize("cause", PLANTED, ids="-".join)
 def test_a_planted_bottleneck_is_first_and_its_suggestion_helps(cause, wait_ms, run):
     log = replay_trace(PLANTED[cause], wait_ms)
