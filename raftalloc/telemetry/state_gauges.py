@@ -228,7 +228,7 @@ def _idempotency_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _damage_rows(scrape: Scrape) -> Iterator[Row]:
     for store, problem in scrape.store_problems.items():
-        if store not in ("archive", "disk", "writes"):  # Other metrics cover these.
+        if store not in ("archive", "disk", "writes", "syncs"):  # Other metrics cover these.
             yield (store,), (bool(problem),)
 
 

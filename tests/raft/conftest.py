@@ -25,11 +25,11 @@ def run_virtual(monkeypatch):
     clock = ReplicaClock(loop, drift=1.0, wall_offset_ms=0)
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", clock.monotonic)
 
-    async def supervise(coroutine):
-        result = await asyncio.wait_for(clock.spawn(coroutine, "test"), WAIT_TIMEOUT_S)
+    async def supervise(coroutine, timeout):
+        result = await asyncio.wait_for(clock.spawn(coroutine, "test"), timeout)
         await asyncio.sleep(0)  # Let cancelled tasks finish.
         assert asyncio.all_tasks() == {asyncio.current_task()}, "the test left tasks running"
         return result
 
-    yield lambda coroutine: loop.run(supervise(coroutine))
+    yield lambda coroutine, timeout=WAIT_TIMEOUT_S: loop.run(supervise(coroutine, timeout))
     loop.close()

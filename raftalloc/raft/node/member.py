@@ -18,6 +18,7 @@ from raftalloc.errors import (
     NoLeader,
     NotLeader,
     OutcomeUnknown,
+    RaftallocError,
     ReplicaFailed,
     Unavailable,
 )
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.config import Timing
     from raftalloc.raft.membership import Configuration
     from raftalloc.raft.protocol.core import RaftCore
+    from raftalloc.raft.wal.sync_meter import SyncMeter
     from raftalloc.runtime.ports import Clock, LogDisk, Net, RaftMember, Rng, SnapshotMachine
     from raftalloc.security.contexts import TlsContexts
 
@@ -354,8 +356,8 @@ class RaftNode:
     async def transfer_leadership(self, to_replica_id: str) -> str:
         """Transfer leadership and return the new leader's id.
 
-        An empty `to_replica_id` selects any up-to-date voter. Pending proposals finish first, and
-        new ones are rejected during the transfer.
+        An empty `to_replica_id` selects the best voter. This replica serves until the target has
+        caught up. Pending proposals then finish, and new ones are rejected during the transfer.
 
         Raises:
             NotLeader, NoLeader: This replica is not the leader.
@@ -365,24 +367,36 @@ class RaftNode:
         core = self._require_running()
         self._require_leader()
         self._check_transfer_target(to_replica_id)
-        deadline = self.clock.monotonic() + TRANSFER_SECONDS
-        self._transferring = True
+        seconds = TRANSFER_SECONDS + core.journal.syncs.allowance_seconds
+        deadline = self.clock.monotonic() + seconds
+        is_requested = False
         try:
-            is_requested = False
             while self.clock.monotonic() < deadline:
-                self._raise_if_failed()
+                self._require_running()
                 if self.leader_id not in ("", self.replica_id):
                     return self.leader_id
-                # The target needs the whole log to win, so let pending proposals finish.
-                if not is_requested and not self._pending:
-                    is_requested = core.request_campaign(to_replica_id)
+                if not is_requested:
+                    is_requested = self._request_campaign(core, to_replica_id)
                 await self.clock.sleep(_POLL_SECONDS)
         finally:
             self._transferring = False
         raise Unavailable(
-            f"leadership transfer timed out after {TRANSFER_SECONDS:g} s; "
+            f"leadership transfer timed out after {seconds:.0f} s; "
             "check that the target replica is running and caught up"
         )
+
+    def _request_campaign(self, core: RaftCore, replica_id: str) -> bool:
+        """Take the next step of a transfer, and return whether the target was asked to campaign."""
+        self._transferring = bool(core.successors.current_voters(replica_id))
+        # The target needs the whole log to win, so let pending proposals finish.
+        return not self._pending and core.successors.request_campaign(replica_id)
+
+    async def _yield_to_faster_disks(self) -> None:
+        logger.warning("replica %s has a slow disk; transferring leadership", self.replica_id)
+        try:
+            await self.transfer_leadership("")
+        except RaftallocError as error:
+            logger.warning("leadership transfer failed: %s", error)
 
     def open_core(self) -> RaftCore:
         """Open the WAL and the transport. Raises the same errors as `start`."""
@@ -442,8 +456,18 @@ class RaftNode:
     @property
     def leader_commit_index(self) -> int:
         """The highest index known to be committed, even if this replica lacks the entry."""
-        reported = 0 if self._core is None else self._core.follower.leader_commit_index
+        reported = 0 if self._core is None else self._core.lag.leader_commit_index
         return max(reported, self.commit_index)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this replica has yet to apply entries that were committed more than a moment ago."""
+        return self._core is not None and self._core.lag.is_behind()
+
+    @property
+    def syncs(self) -> SyncMeter | None:
+        """The durations of the log's recent writes, or None if the log is not open."""
+        return None if self._core is None else self._core.journal.syncs
 
     @property
     def is_paused(self) -> bool:
@@ -466,6 +490,8 @@ class RaftNode:
             self._on_connections_changed(core)
         core.tick()
         self._gossip(core)
+        if core.successors.should_yield_to_faster_disks():
+            self.spawn(self._yield_to_faster_disks())
         if self._has_leader():
             self._leaderless_since = None
         elif self._leaderless_since is None:

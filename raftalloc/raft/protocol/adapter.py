@@ -265,9 +265,9 @@ class Adapter:
             # A leader's timer has long expired, and the library does not restart it.
             self.reset_election_timeout()
 
-    def transfer_leadership(self, node: Peer | None = None) -> bool:
-        """Ask a connected voter with the whole log to campaign. Return whether one was asked."""
-        if node is not None and node not in self.connected:
+    def transfer_leadership(self, node: Peer) -> bool:
+        """Ask a voter to campaign. Return False unless it is connected and has the whole log."""
+        if node not in self.connected:
             return False
         reasons: list[int] = []
         self._library.transferLeadership(node, lambda _result, reason: reasons.append(reason))

@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING
 from raftalloc.errors import Rejected
 from raftalloc.raft import membership
 from raftalloc.raft.membership import CHANGE_UNDER_WAY, MEMBERSHIP, QUORUM_AT_RISK
+from raftalloc.raft.wal.sync_meter import SYNCS_PER_RECORD
 
 if TYPE_CHECKING:
     from raftalloc.raft.membership import Configuration, Peer
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.configurations import Configurations
     from raftalloc.raft.protocol.replication import Replicator
+    from raftalloc.raft.protocol.successors import Successors
     from raftalloc.raft.wal.journal import Journal
 
 logger = logging.getLogger(__name__)
@@ -45,11 +47,13 @@ class ConfChanger:
         journal: Journal,
         configurations: Configurations,
         replicator: Replicator,
+        successors: Successors,
     ) -> None:
         self._raft = raft
         self._journal = journal
         self._configurations = configurations
         self._replicator = replicator
+        self._successors = successors
         self._catch_up_rounds: dict[Peer, _CatchUpRound] = {}
         configurations.on_peer_reset.append(self._forget)
 
@@ -98,7 +102,7 @@ class ConfChanger:
             return
         if membership.find_member(members, raft.self_node) is None:
             logger.info("replica %s was removed from the cluster; stepping down", raft.self_node)
-            raft.transfer_leadership()
+            self._successors.request_any_campaign()
             raft.step_down()
             return
         if len(voter_ids) == len(members) or self._journal.term_at(raft.commit_index) != raft.term:
@@ -117,14 +121,16 @@ class ConfChanger:
         self._append(membership.promote_learner(self._configurations.members, node.id, incarnation))
 
     def _has_caught_up(self, node: Peer) -> bool:
-        """Return whether a learner finished a catch-up round within one election timeout."""
+        """Return whether a learner finished a catch-up round within an election timeout and its syncs."""
         if node.id not in self._configurations.reported_incarnations:
             return False
         now = self._raft.now()
         match = self._raft.match_index[node]
         current = self._catch_up_rounds.get(node)
         if current is None or match >= current.target_index:
-            if current is not None and now - current.started_at < self._raft.election_min_seconds:
+            disk_seconds = SYNCS_PER_RECORD * self._successors.sync_seconds(node)
+            limit = self._raft.election_min_seconds + disk_seconds
+            if current is not None and now - current.started_at < limit:
                 return True
             self._catch_up_rounds[node] = _CatchUpRound(self._journal.last_index, now)
         return False

@@ -18,10 +18,13 @@ from raftalloc.raft.protocol.durability_gate import DurabilityGate
 from raftalloc.raft.protocol.election import Election
 from raftalloc.raft.protocol.follower import Follower
 from raftalloc.raft.protocol.interim_leader import InterimLeader
+from raftalloc.raft.protocol.lag import LagMeter
 from raftalloc.raft.protocol.read_index import ReadIndex
 from raftalloc.raft.protocol.replication import Replicator
 from raftalloc.raft.protocol.snapshot_install import SnapshotReceiver
 from raftalloc.raft.protocol.snapshot_send import SnapshotSender
+from raftalloc.raft.protocol.successors import Successors
+from raftalloc.raft.wal.sync_meter import SyncMeter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -58,6 +61,7 @@ class RaftCore:
         self._host = host
         self._upkeep_at = 0.0
         self.journal = journal
+        journal.syncs = SyncMeter(host.clock.monotonic)
         self.gate = gate = DurabilityGate(transport, journal)
         self.raft = raft = Adapter(self_node, journal, gate, host.timing, host.rng.random)
         self.configurations = configurations = Configurations(raft, journal, gate, host, peers)
@@ -72,14 +76,22 @@ class RaftCore:
             reads=self.reads,
             snapshots=self.snapshot_sender,
         )
-        self.conf_changer = ConfChanger(raft, journal, configurations, replicator)
+        self.lag = lag = LagMeter(raft, journal.syncs)
+        self.successors = successors = Successors(raft, configurations, journal.syncs)
+        self.conf_changer = ConfChanger(raft, journal, configurations, replicator, successors)
         self.applier = applier = Applier(raft, journal, host, configurations, replicator)
-        self.interim_leader = InterimLeader(raft, journal, applier)
+        self.interim_leader = InterimLeader(raft, journal, applier, lag, successors)
         self.election = election = Election(
             raft, journal, gate, configurations, self.interim_leader.may_lead
         )
         self.follower = Follower(
-            raft, journal, gate, configurations=configurations, election=election, applier=applier
+            raft,
+            journal,
+            gate,
+            configurations=configurations,
+            election=election,
+            applier=applier,
+            lag=lag,
         )
         self.snapshot_receiver = SnapshotReceiver(
             raft,
@@ -92,6 +104,7 @@ class RaftCore:
         )
         self._handlers = self._connect()
         self.snapshot_receiver.recover_state()
+        lag.on_recovered()
         configurations.load()
         if is_legacy_log:
             self.bootstrap.adopt_initial_members()
@@ -114,13 +127,13 @@ class RaftCore:
         self.journal.on_fatal = self._host.fail
         return {
             "append_entries": self._on_append,
-            "next_node_idx": self.replicator.on_append_response,
+            "next_node_idx": self._on_append_response,
             "pre_vote": self._on_pre_vote_request,
             "pre_vote_answer": self.election.on_pre_vote_response,
             "request_vote": self.election.on_vote_request,
             "response_vote": self.election.on_vote_response,
             "timeout_now": self.raft.receive,
-            "snapshot_chunk": self.snapshot_receiver.on_chunk,
+            "snapshot_chunk": self._on_snapshot_chunk,
             "snapshot_answer": self.replicator.on_snapshot_response,
             "gossip": self._on_gossip,
             GREETING: self.bootstrap.on_greeting,
@@ -163,11 +176,6 @@ class RaftCore:
         """Expire the election timeout."""
         self.raft.election_deadline = 0
         self._host.driver.schedule_tick()
-
-    def request_campaign(self, replica_id: str) -> bool:
-        """Ask the named voter, or any, to campaign if up to date. Return whether one was asked."""
-        node = self.configurations.peers.get(replica_id)
-        return (node is not None or not replica_id) and self.raft.transfer_leadership(node)
 
     def propose_conf_change(
         self, change: Callable[[Configuration], Configuration], callback: ResultCallback
@@ -219,6 +227,15 @@ class RaftCore:
         if "at_ms" in message and message["term"] >= self.raft.term:
             self._host.on_cluster_time(message["at_ms"])
         self.follower.on_append(node, message)
+
+    def _on_append_response(self, node: Peer, message: Message) -> None:
+        self.successors.on_append_response(node, message)
+        self.replicator.on_append_response(node, message)
+
+    def _on_snapshot_chunk(self, node: Peer, message: Message) -> None:
+        if message["term"] >= self.raft.term:
+            self.lag.on_leader_commit(message["commit_index"])
+        self.snapshot_receiver.on_chunk(node, message)
 
     def _on_pre_vote_request(self, node: Peer, message: Message) -> None:
         election = self.election
@@ -272,9 +289,9 @@ class RaftCore:
         self.election.check_disk_progress()
         if not self.raft.is_leader:
             return
-        if self.applier.needed_snapshot_index:
+        if not self.raft.is_ready_leader or self.applier.needed_snapshot_index:
             self.interim_leader.hand_over()
-        else:
+        if self.raft.is_leader and not self.applier.needed_snapshot_index:
             self.conf_changer.reconcile()
 
     def extend_timeouts(self) -> None:
@@ -291,6 +308,7 @@ class RaftCore:
 
     def _on_durable(self) -> None:
         self.gate.release()
+        self.election.on_durable()
         self.snapshot_receiver.on_durable()
         if self._needs_tick(is_writing=False):
             self._host.driver.tick_now()

@@ -2,7 +2,8 @@
 
 Votes, vote requests and acknowledgements wait until the WAL has synced every change made before
 they were sent. One sync releases them all. A leader's messages and gossip assert only the sender's
-term, so they go out during the sync, provided that term is durable.
+term, so they go out during the sync, provided that term is durable. So does a response that
+acknowledges no entry, which keeps a leader in office while its followers' disks are slow.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 
 HELD_MAX: Final = 100_000
 """Bounds memory while the disk hangs. Further messages are dropped, which Raft tolerates."""
+_NOTHING_ACKNOWLEDGED: Final = 1
 _TERM_ONLY_TYPES: Final = ("append_entries", "timeout_now", "gossip", "snapshot_chunk")
 
 
@@ -38,6 +40,13 @@ class DurabilityGate:
         # Encode now, in parallel with the sync.
         self._held.append((journal.change_sequence, node, self._transport.pack(message)))
         return True
+
+    def send_keepalive(self, node: Any, response: dict[str, Any]) -> None:
+        """Send a successful AppendEntries response at once, without its acknowledgement.
+
+        It shows only that this replica has seen no later term, which a crash cannot make untrue.
+        """
+        self._transport.send(node, response | {"next_node_idx": _NOTHING_ACKNOWLEDGED})
 
     def release(self) -> None:
         """Send, in order, the messages whose state is now durable. Call after each sync."""

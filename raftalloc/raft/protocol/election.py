@@ -11,6 +11,8 @@ The library campaigns, grants and counts votes, and deposes a leader that has lo
 - A failed host or network closes nothing. A follower therefore probes a silent leader's host, whose
   kernel responds even while the process is busy, and starts a fast election if it does not.
 - A leader whose disk hangs steps down.
+- On slow disks, a campaign outlasts the election timeout. A replica that has voted therefore
+  neither starts nor supports another campaign until the other voters have had time to sync.
 
 The host probe needs Linux, and has no effect through a TCP proxy. A hung process on a live host
 still takes the whole timeout.
@@ -24,6 +26,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft.protocol.adapter import CANDIDATE, FOLLOWER
+from raftalloc.raft.wal.sync_meter import SYNCS_PER_RECORD
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,7 +45,7 @@ PROBE_AFTER_HEARTBEATS: Final = 1.5
 BUSY_ELECTION_TIMEOUTS: Final = 2
 """Silence tolerated from a busy leader, in maximum election timeouts."""
 DISK_STALL_ELECTION_TIMEOUTS: Final = 4
-"""A leader steps down after this many maximum election timeouts without disk progress."""
+"""A disk hangs if a write is overdue by this many maximum election timeouts."""
 
 
 class Election:
@@ -54,9 +57,9 @@ class Election:
         journal: Journal,
         transport: DurabilityGate,
         configurations: Configurations,
-        may_lead: Callable[[], bool],
+        may_lead: Callable[[int], bool],
     ) -> None:
-        """`may_lead` returns whether the state machine permits a campaign."""
+        """`may_lead` takes the number of timeouts without a leader, and permits a campaign."""
         self._raft = raft
         self._journal = journal
         self._transport = transport
@@ -69,13 +72,16 @@ class Election:
         self._leader_contact_at = float("-inf")
         self._probe_at = 0.0
         self._probe_seconds = FAST_TIMEOUT_FRACTION * raft.election_min_seconds
-        self._disk_progress = (-1, 0.0)
+        self._timeouts = 0
+        self._durable_vote = journal.durable_vote
+        self._voting_until = float("-inf")
 
     # Campaigning
 
     def on_timeout(self) -> bool:
         """Return whether to campaign now. Otherwise restart the timer, perhaps with a pre-vote."""
-        if not (self._configurations.may_campaign() and self._may_lead()):
+        self._timeouts += 1
+        if not self._may_campaign():
             self._raft.decline_election()
             return False
         if self._needs_pre_vote():
@@ -83,6 +89,28 @@ class Election:
             return False
         self._votes.clear()
         return True
+
+    def _may_campaign(self) -> bool:
+        if not self._configurations.may_campaign():
+            return False
+        is_alone = not self._configurations.peers
+        return is_alone or (not self._is_voting() and self._may_lead(self._timeouts))
+
+    def on_durable(self) -> None:
+        """Once a vote is synced and sent, allow for the syncs of the other voters."""
+        journal = self._journal
+        if journal.durable_vote != self._durable_vote:
+            self._durable_vote = journal.durable_vote
+            self._voting_until = self._raft.now() + SYNCS_PER_RECORD * journal.syncs.last_seconds
+
+    def _is_voting(self) -> bool:
+        """Return whether the campaign in which this replica voted may still be waiting for disks."""
+        raft = self._raft
+        candidate = self._journal.getVotedForNodeId()
+        if candidate is None or raft.leader is not None:
+            return False
+        is_synced = self._journal.durable_vote == (raft.term, candidate)
+        return not is_synced or raft.now() < self._voting_until
 
     def _needs_pre_vote(self) -> bool:
         raft = self._raft
@@ -136,6 +164,7 @@ class Election:
             and is_up_to_date
             and self._configurations.may_vote()
             and not self.has_active_leader()
+            and not self._is_voting()
         )
         self._transport.send(
             node,
@@ -186,7 +215,9 @@ class Election:
     def on_leader_contact(self, *, is_busy: bool = False) -> None:
         """Record a message from the leader. A busy leader is about to block its event loop."""
         raft = self._raft
-        self._won_pre_vote_term = 0
+        self._timeouts = 0
+        # A slow disk can deliver a granted pre-vote long after the election.
+        self._pre_vote_term = self._won_pre_vote_term = 0
         self._leader_contact_at = now = raft.now()
         self._probe_at = now + PROBE_AFTER_HEARTBEATS * raft.heartbeat_seconds
         if is_busy and not raft.is_taking_over:
@@ -240,13 +271,9 @@ class Election:
 
         The durability gate holds back this replica's vote requests until the disk recovers.
         """
-        raft = self._raft
-        durable = self._journal.durable_sequence
-        now, (last_durable, since) = raft.now(), self._disk_progress
-        if durable != last_durable or durable == self._journal.change_sequence:
-            self._disk_progress = (durable, now)
-        elif (
-            now - since > DISK_STALL_ELECTION_TIMEOUTS * raft.election_max_seconds
-            and not self._configurations.is_quorum()
-        ):
-            raft.step_down()
+        if self.is_disk_hung() and not self._configurations.is_quorum():
+            self._raft.step_down()
+
+    def is_disk_hung(self) -> bool:
+        timeout = DISK_STALL_ELECTION_TIMEOUTS * self._raft.election_max_seconds
+        return self._journal.syncs.is_hung(timeout)

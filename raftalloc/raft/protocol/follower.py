@@ -7,15 +7,18 @@ response. `Follower` adds the following, with ids from docs/internals/consensus.
 - S2: The log is truncated only on a conflict, and never at or below the commit index.
 - S3: Responses carry the term.
 - A3: Log repair skips a whole conflicting term at a time.
+- Responses report lag and a slow disk (`successors`), and a slow sync does not silence them.
 
 `transport.messages` defines the messages. `next_node_idx` is the AppendEntries response.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.raft.protocol.successors import FASTER_DISK_RATIO
+from raftalloc.raft.wal.sync_meter import SLOW_SECONDS
 
 if TYPE_CHECKING:
     from raftalloc.raft.membership import Peer
@@ -24,9 +27,15 @@ if TYPE_CHECKING:
     from raftalloc.raft.protocol.configurations import Configurations
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
     from raftalloc.raft.protocol.election import Election
+    from raftalloc.raft.protocol.lag import LagMeter
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
     from raftalloc.raft.wal.log_state import Entry
+
+_LAG_REPORTED_SECONDS: Final = 0.1
+"""A smaller lag is the normal distance between two heartbeats."""
+_SYNC_REPORTED_SECONDS: Final = SLOW_SECONDS / FASTER_DISK_RATIO
+_REPORT_SECONDS_MAX: Final = 86_400
 
 
 class Follower:
@@ -41,6 +50,7 @@ class Follower:
         configurations: Configurations,
         election: Election,
         applier: Applier,
+        lag: LagMeter,
     ) -> None:
         self._raft = raft
         self._journal = journal
@@ -48,15 +58,14 @@ class Follower:
         self._configurations = configurations
         self._election = election
         self._applier = applier
-        self.leader_commit_index = 0
-        """The highest commit index that a leader has reported, which may be beyond this log."""
+        self._lag = lag
 
     def on_append(self, node: Peer, message: Message) -> None:
         """Handle an AppendEntries message and respond."""
         applier = self._applier
         is_full = applier.is_full
         if message["term"] >= self._raft.term:
-            self.leader_commit_index = max(self.leader_commit_index, message["commit_index"])
+            self._lag.on_leader_commit(message["commit_index"])
             response = self._append(node, message, [] if is_full else message["entries"])
         else:
             # The term in the response makes the stale leader step down.
@@ -71,7 +80,24 @@ class Follower:
             response["full"] = True
         if applier.is_stateless:
             response["wants"] = applier.needed_snapshot_index
+        self._report_health(response)
+        if response["success"] and self._is_sync_slow():
+            self._transport.send_keepalive(node, response)
         self._transport.send(node, response)
+
+    def _report_health(self, response: Message) -> None:
+        syncs = self._journal.syncs
+        lag_seconds = min(self._lag.measure(), _REPORT_SECONDS_MAX)
+        if lag_seconds > _LAG_REPORTED_SECONDS:
+            response["lag_ms"] = round(1000 * lag_seconds)
+        sync_seconds = max(syncs.typical_seconds, syncs.writing_seconds)
+        if sync_seconds > _SYNC_REPORTED_SECONDS:
+            response["sync_ms"] = round(1000 * sync_seconds)
+
+    def _is_sync_slow(self) -> bool:
+        """A hung disk stays silent, so that a leader that cannot commit steps down."""
+        is_late = self._journal.syncs.writing_seconds > self._raft.heartbeat_seconds
+        return is_late and not self._election.is_disk_hung()
 
     def _append(self, node: Peer, message: Message, entries: list[Entry]) -> Message:
         previous = message["prevLogIdx"], message["prevLogTerm"]

@@ -79,6 +79,8 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "round": optional(COUNT),
         "wants": optional(COUNT),
         "full": optional(FLAG),
+        "lag_ms": optional(COUNT),
+        "sync_ms": optional(COUNT),
         "inc": optional(INCARNATION),
     },
     "request_vote": {"term": COUNT, "last_log_index": COUNT, "last_log_term": COUNT},

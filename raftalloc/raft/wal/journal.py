@@ -23,6 +23,7 @@ from raftalloc.raft.wal.log_state import LogState, vote_record
 from raftalloc.raft.wal.records import BASE, COMMIT, ENTRY, INCARNATION, PROMISE, SKIP, TRUNCATE
 from raftalloc.raft.wal.recovery import check_directory, read_log
 from raftalloc.raft.wal.segments import SUFFIX, TEMP_SUFFIX, Identity
+from raftalloc.raft.wal.sync_meter import SyncMeter
 from raftalloc.raft.wal.writer import SegmentWriter
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
@@ -72,6 +73,7 @@ class Journal:
     Attributes:
         on_durable: Called on the event loop after each sync.
         on_fatal: Called once, with `ReplicaFailed`, if a write fails.
+        syncs: Times the writes of `sync`. A running replica replaces it with one that has a clock.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class Journal:
         """
         self.on_durable: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[Exception], None] = lambda _error: None
+        self.syncs = SyncMeter(lambda: 0.0)
         self._disk = disk
         self._directory = directory
         self._writer = SegmentWriter(
@@ -270,7 +273,8 @@ class Journal:
         """Start writing pending records. If a write is in progress, they follow it."""
         if self._writing is None and self._pending and self._failure is None and self._is_open:
             write = self._prepare_write()
-            self._disk.submit(write.run, lambda error: self._on_write_done(write, error))
+            work = self.syncs.timed(write.run)
+            self._disk.submit(work, lambda error: self._on_write_done(write, error))
 
     def flush(self) -> None:
         """Block until all records are durable or a write fails. Does not call `on_durable`."""

@@ -86,8 +86,6 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 DAY_MS: Final = 86_400_000
-APPLY_LAG_MAX: Final = 1_000
-"""Maximum number of committed but unapplied entries on a ready replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,14 +127,17 @@ class Components:
             "archive": archive and f"the archive cannot be written: {archive}",
             "disk": self.space.problem,
             "writes": self.stalls.problem,
+            "syncs": self.stalls.slowness,
         }
 
     def describe_lag(self) -> str:
         """Return why the state is too old to serve from, or ""."""
         if self.consensus.is_paused:
             return "installing a snapshot from the leader"
+        if not self.consensus.is_behind:
+            return ""
         lag = self.consensus.leader_commit_index - self.consensus.applied_index
-        return f"{lag} committed entries are not applied yet" if lag > APPLY_LAG_MAX else ""
+        return f"{lag} committed entries are not applied yet"
 
     def describe_catch_up(self) -> str:
         """Return what this replica still needs from the others, or ""."""
@@ -197,6 +198,7 @@ class ComponentBuilder(BuildContext):
         consensus = self._build_consensus(
             directory, engine, cluster_clock, gossip, snapshot_transfer, stalls
         )
+        stalls.get_log_syncs = lambda: consensus.syncs
         engine.on_durable = consensus.compact
         gossip.digests.voters = lambda: voter_ids(consensus.members) - {self.replica_id}
         cluster_clock.wall_clocks.voters = lambda: voter_ids(consensus.members)

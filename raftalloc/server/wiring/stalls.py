@@ -1,4 +1,4 @@
-"""Notice disk writes that do not return. Raft goes on without such a replica, so nothing else shows it."""
+"""Notice a slow or hung disk. Raft goes on without such a replica, so nothing else shows it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
+    from raftalloc.raft.wal.sync_meter import SyncMeter
     from raftalloc.runtime.ports import Clock
 
 WRITE_SECONDS_MAX: Final = 3.0
@@ -18,6 +19,7 @@ class StallDetector:
     """Tracks the writes in progress. There are only a few at a time."""
 
     def __init__(self, clock: Clock) -> None:
+        self.get_log_syncs: Callable[[], SyncMeter | None] = lambda: None
         self._clock = clock
         self._writes: dict[object, tuple[str, float, float]] = {}
 
@@ -43,6 +45,18 @@ class StallDetector:
         """The oldest overdue write, or ""."""
         for target, started, seconds_max in self._writes.values():
             seconds = self._clock.monotonic() - started
-            if seconds > seconds_max:
+            if seconds > seconds_max and seconds > seconds_max + self._allowance_seconds():
                 return f"the disk has not finished a write to the {target} for {seconds:.0f} s"
         return ""
+
+    @property
+    def slowness(self) -> str:
+        """A description of a disk that works slowly, or ""."""
+        syncs = self.get_log_syncs()
+        if syncs is None or not syncs.is_slow:
+            return ""
+        return f"the disk is slow: a write to the Raft log takes {syncs.typical_seconds:.1f} s"
+
+    def _allowance_seconds(self) -> float:
+        syncs = self.get_log_syncs()
+        return 0.0 if syncs is None else syncs.allowance_seconds

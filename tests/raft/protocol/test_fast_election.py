@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 def follower_of_b() -> ScriptedReplica:
     follower = ScriptedReplica([0, 1])
     follower.receive_append(B, 1, 2, [], commit=2)
+    follower.tick()
     follower.sent.clear()
     return follower
 

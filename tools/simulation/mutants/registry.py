@@ -349,7 +349,7 @@ MUTANTS = {
             "leads-without-state",
             "S8",
             "a replica without state campaigns",
-            ((InterimLeader, "may_lead", lambda self: True),),
+            ((InterimLeader, "may_lead", lambda self, timeouts: True),),
             (kinds.LOST_STORE, kinds.KILL, kinds.KILL_ALL),
         ),
         Mutant(

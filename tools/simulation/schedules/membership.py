@@ -67,9 +67,9 @@ def leadership_transfers_only_to_caught_up_voter() -> None:
     leader.receive_response(C, 1, 4, success=True)
     leader.receive_response(B, 1, 3, success=True)
     leader.connect()
-    assert not any(leader.core.request_campaign(name) for name in ("", "b", "c", "z"))
+    assert not any(leader.core.successors.request_campaign(name) for name in ("", "b", "c", "z"))
     leader.receive_response(B, 1, 4, success=True)
-    assert leader.core.request_campaign("")
+    assert leader.core.successors.request_campaign("")
     assert [(node, message["type"]) for node, message in leader.sent] == [(B, "timeout_now")]
 
 

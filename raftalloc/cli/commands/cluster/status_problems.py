@@ -18,6 +18,7 @@ _STORE_REMEDIES: Final = {
     "disk": "free some space or enlarge the volume; never delete files in the data directory",
     "archive": "check storage.archive_dir and its mount; archiving resumes by itself",
     "writes": "check the disk; the replica serves again when the write returns",
+    "syncs": "check the volume's IOPS limit and its other users, or move the data to a faster disk",
 }
 
 
