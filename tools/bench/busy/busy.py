@@ -7,6 +7,7 @@ of the nodes and agents, which saturates nothing, so it omits the release and th
     queue           2,000 compete for 120 nodes: paced at the release's peak rate, and then saturated
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
+    maintenance     500 keep a deep queue through rolling restarts, crashes and slow disks
 
 and from these, whose lighter agents can saturate a replica from one core:
 
@@ -35,7 +36,7 @@ from typing import Final
 from tools.bench.agents import agents
 from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
-from tools.bench.busy.managers import loads
+from tools.bench.busy.managers import loads, maintenance
 from tools.bench.busy.replica import Load
 from tools.bench.busy.state_machine import Costs
 from tools.bench.figures import Figures
@@ -66,9 +67,9 @@ LOADS: Final = {
 }
 FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
-MANAGER_CASES: Final = ("queue", "fan_out", "surge")
+MANAGER_CASES: Final = ("queue", "fan_out", "surge", "maintenance")
 CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", "state_machine")
-_WITHOUT_BASELINE: Final = ("paced", "overload")
+_WITHOUT_BASELINE: Final = ("paced", "overload", "maintenance")
 _BASELINE_PREFIX: Final = "baseline_"
 
 
@@ -142,6 +143,9 @@ async def _measure_managers(
 ) -> dict[str, Results]:
     divisor = 10 if context.quick else 1
     is_baseline = tree != ROOT
+    if case == "maintenance":
+        load = replace(LOADS["deep"].divided_by(4 * divisor), replicas=3)
+        return await maintenance.measure(directory, load, divisor)
     if case == "queue":
         peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")
         rate = 0 if is_baseline else peak or QUICK_RATE
@@ -220,6 +224,9 @@ def _compare_with_targets(figures: Figures) -> None:
     for label, over, under in (
         ("CPU, 20,000 gathered / 2,000 (target: at most 12)", "fan_out_20000_leader_cpu", "fan_out_2000_leader_cpu"),
         (f"other's p99, surge of 2,000 / 1,000 on {BASELINE}", "surge_2000_other_p99", "baseline_surge_1000_other_p99"),
+        ("gap in a rolling restart, lagging / not (target: at most 2)", "restart_away_gap", "restart_current_gap"),
+        ("gap after a kill, a follower lagging / not (target: at most 2)", "kill_lagging_gap", "kill_current_gap"),
+        ("gap after all are killed / idle start (target: at most 3)", "kill_all_gap", "idle_start"),
         (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
         ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
         ("the same, just after they arrive", "surge_grants", "peak_grants"),

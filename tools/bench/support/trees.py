@@ -28,7 +28,8 @@ def cluster_type(tree: Path) -> type[LocalCluster]:
 
     class TreeCluster(LocalCluster):
         def start(self, *replica_ids: str) -> list[str]:
-            with mock.patch.dict(os.environ, PYTHONPATH=str(tree), PYTHONSAFEPATH="1"):
+            path = os.pathsep.join(filter(None, [str(tree), os.environ.get("PYTHONPATH")]))
+            with mock.patch.dict(os.environ, PYTHONPATH=path, PYTHONSAFEPATH="1"):
                 return super().start(*replica_ids)
 
     return TreeCluster

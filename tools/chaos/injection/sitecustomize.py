@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
 import os
 import signal
 import time
+from collections.abc import Callable
 
 _PR_SET_PDEATHSIG = 1
 
@@ -33,6 +35,21 @@ def _hang_syncs_while_exists(path: str) -> None:
     os.fdatasync = hanging_sync  # type: ignore[assignment]
 
 
+def _delay_syncs(path: str) -> None:
+    """Delay each sync by the seconds in a file, while that exists."""
+
+    def delayed(sync: Callable[[int], None]) -> Callable[[int], None]:
+        def slow_sync(descriptor: int) -> None:
+            with contextlib.suppress(FileNotFoundError), open(path, encoding="utf-8") as file:
+                time.sleep(float(file.read() or 0))
+            sync(descriptor)
+
+        return slow_sync
+
+    os.fsync = delayed(os.fsync)  # type: ignore[assignment]
+    os.fdatasync = delayed(os.fdatasync)  # type: ignore[assignment]
+
+
 def _shorten_retention(seconds: float) -> None:
     """The shortest retention that can be configured is a day."""
     from raftalloc.service.fsm.retention import Retention
@@ -50,6 +67,8 @@ if _path := os.environ.get("CHAOS_CLOCK"):
     _follow_clock_offset(_path)
 if _path := os.environ.get("CHAOS_HUNG_DISK"):
     _hang_syncs_while_exists(_path)
+if _path := os.environ.get("CHAOS_SLOW_DISK"):
+    _delay_syncs(_path)
 if _seconds := os.environ.pop("CHAOS_RETENTION_SECONDS", ""):
     _shorten_retention(float(_seconds))
 if _names := os.environ.get("CHAOS_BUGS"):

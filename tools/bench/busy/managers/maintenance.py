@@ -1,0 +1,150 @@
+"""Restarts, crashes and slow disks on three replicas, under a deep queue at half their peak rate."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+import urllib.request
+from collections.abc import Awaitable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+from unittest import mock
+
+from raftalloc.cli.local_cluster import LocalCluster
+from tools.bench.agents.steady import Results
+from tools.bench.busy.managers.crowd import Crowd
+from tools.bench.busy.managers.loads import deep_queue, observe_queue
+from tools.bench.busy.replica import Load, start_replicas
+from tools.bench.support.children import ROOT
+
+AWAY_SECONDS: Final = 45
+SLOW_DISK_SECONDS: Final = 60
+SYNC_SECONDS: Final = 1
+_SETTLE_SECONDS: Final = 4
+_READY_SECONDS: Final = 300
+
+
+async def measure(directory: Path, load: Load, divisor: int) -> dict[str, Results]:
+    """Return the cost of each disruption. `divisor` shortens them."""
+    away_seconds = AWAY_SECONDS / divisor
+    sync_file = directory / "sync-seconds"
+    injection = {
+        "PYTHONPATH": str(ROOT / "tools/chaos/injection"),
+        "CHAOS_SLOW_DISK": str(sync_file),
+    }
+    stages = {"idle": {"start": (await _time_idle_start(directory / "idle"), "s")}}
+    with mock.patch.dict(os.environ, injection):
+        async with (
+            start_replicas(directory / "busy", ROOT, 3) as running,
+            deep_queue(running, ROOT, load) as crowd,
+        ):
+            cluster = running.replicas
+            peak = (await observe_queue(running, crowd, 0, 10 / divisor))["grants"]
+            stages["maintenance"] = {"peak": peak}
+            await crowd.pace(peak[0] / 2)
+            await asyncio.sleep(_SETTLE_SECONDS)
+            disruptions = {
+                "restart_current": lambda: _restart_in_turn(cluster, 0),
+                "restart_away": lambda: _restart_in_turn(cluster, away_seconds),
+                "kill_current": lambda: _kill_leader(cluster),
+                "kill_lagging": lambda: _kill_leader_during_catch_up(cluster, away_seconds),
+                "slow_disks": lambda: _slow_disks(sync_file, SLOW_DISK_SECONDS / divisor),
+                "kill_all": lambda: _kill_all(cluster),
+            }
+            for name, disrupt in disruptions.items():
+                stages[name] = await _observe(cluster, crowd, disrupt())
+    return stages
+
+
+async def _observe(cluster: LocalCluster, crowd: Crowd, disruption: Awaitable[None]) -> Results:
+    term = await _read_term(cluster)
+    await crowd.take()
+    started = time.perf_counter()
+    await disruption
+    await asyncio.sleep(_SETTLE_SECONDS)
+    ended = time.perf_counter()
+    await crowd.wait_until(lambda record: max(record.grant_times, default=0) > ended)
+    record = await crowd.take()
+    times = [started, *record.grant_times]
+    return {
+        "gap": (max(later - earlier for earlier, later in pairwise(times)), "s"),
+        "grants": (len(record.grant_times) / (times[-1] - started), "1/s"),
+        "elections": (await _read_term(cluster) - term, "terms"),
+        "errors": (record.errors.total(), "calls"),
+        **{f"errors {name}": (count, "calls") for name, count in record.errors.items()},
+    }
+
+
+async def _restart_in_turn(cluster: LocalCluster, away_seconds: float) -> None:
+    """Stop the leader last, as soon as the follower before it is ready."""
+    leader = await cluster.wait_leader()
+    for name in sorted(cluster.replica_ids, key=lambda name: name == leader):
+        if not away_seconds:
+            await asyncio.sleep(_SETTLE_SECONDS)
+        await _stop(cluster, name, away_seconds)
+        await _start(cluster, name)
+
+
+async def _kill_leader(cluster: LocalCluster) -> None:
+    leader = await cluster.wait_leader()
+    await cluster.kill(leader)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _start(cluster, *cluster.replica_ids)
+
+
+async def _kill_leader_during_catch_up(cluster: LocalCluster, away_seconds: float) -> None:
+    follower = max(set(cluster.replica_ids) - {await cluster.wait_leader()})
+    await _stop(cluster, follower, away_seconds)
+    cluster.start(follower)
+    await cluster.wait_responsive(follower)
+    await _kill_leader(cluster)
+
+
+async def _slow_disks(sync_file: Path, seconds: float) -> None:
+    await asyncio.to_thread(sync_file.write_text, str(SYNC_SECONDS))
+    await asyncio.sleep(seconds)
+    await asyncio.to_thread(sync_file.unlink)
+
+
+async def _kill_all(cluster: LocalCluster) -> None:
+    await asyncio.gather(*map(cluster.kill, cluster.replica_ids))
+    await _start(cluster, *cluster.replica_ids)
+
+
+async def _time_idle_start(directory: Path) -> float:
+    """Return the time that a single replica without clients takes to restart after a kill."""
+    async with start_replicas(directory, ROOT, 1) as running:
+        await running.replicas.kill(running.leader)
+        started = time.perf_counter()
+        await _start(running.replicas, running.leader)
+        return time.perf_counter() - started
+
+
+async def _stop(cluster: LocalCluster, name: str, away_seconds: float) -> None:
+    cluster.signal(name, signal.SIGTERM)
+    await cluster.wait_exited(name, seconds=_READY_SECONDS)
+    await asyncio.sleep(away_seconds)
+
+
+async def _start(cluster: LocalCluster, *names: str) -> None:
+    """Start those that are not running, and wait until all are ready."""
+    cluster.start(*names)
+    async with asyncio.timeout(_READY_SECONDS):
+        for name in names:
+            while not await asyncio.to_thread(_is_ready, cluster, name):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+
+def _is_ready(cluster: LocalCluster, name: str) -> bool:
+    url = f"http://{cluster.config.replica(name).http}/readyz"
+    with suppress(OSError), urllib.request.urlopen(url, timeout=5):
+        return True
+    return False
+
+
+async def _read_term(cluster: LocalCluster) -> int:
+    return (await cluster.status(await cluster.wait_leader(), seconds=30)).term
