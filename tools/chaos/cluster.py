@@ -14,7 +14,7 @@ from raftalloc.runtime.system import SystemClock
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.security.key_files import create_key_file
-from tools.chaos.plan import HUNG_DISK
+from tools.chaos.plan import HUNG_DISK, LAG, SLOW_DISK, SLOW_LEADER_DISK
 from tools.support import releases
 
 if TYPE_CHECKING:
@@ -87,6 +87,14 @@ class ChaosCluster(LocalCluster):
         with path.open("r+b") as file:  # The replica has mapped it, so it must not be truncated.
             file.write((offset_seconds * 10**9).to_bytes(8, sys.byteorder, signed=True))
 
+    def slow_disk_file(self, replica_id: str) -> Path:
+        """Return the file with the seconds that delay each sync, if the plan has a slow disk."""
+        return self.directory / f"{replica_id}.sync-seconds"
+
+    def lag_file(self, replica_id: str) -> Path:
+        """Return the file that keeps a replica from applying entries, if the plan has `lag`."""
+        return self.directory / f"{replica_id}.lagging"
+
     def start(self, *replica_ids: str) -> list[str]:
         """Start the given replicas (default: all) unless running, and return the IDs started."""
         to_start = [name for name in replica_ids or self.replica_ids if not self.alive(name)]
@@ -123,6 +131,10 @@ class ChaosCluster(LocalCluster):
             variables["CHAOS_CLOCK"] = str(self._clock_file(name))
         if HUNG_DISK in plan.faults:
             variables["CHAOS_HUNG_DISK"] = str(self.hung_disk_file)
+        if SLOW_DISK in plan.faults or SLOW_LEADER_DISK in plan.faults:
+            variables["CHAOS_SLOW_DISK"] = str(self.slow_disk_file(name))
+        if LAG in plan.faults and not is_old:
+            variables["CHAOS_LAG"] = str(self.lag_file(name))
         if plan.soak_seconds:
             variables["CHAOS_RETENTION_SECONDS"] = str(plan.retention_seconds)
         if name in self.with_key:

@@ -5,7 +5,10 @@
     pause-all           SIGSTOP all replicas for twice a lease, then SIGCONT
     starve              let all replicas run for only a twentieth of the time, as if short of CPU
     hung-disk           block fdatasync on all replicas for twice a lease
+    slow-disk           make each sync take a second on all replicas, for twice a lease
+    slow-leader-disk    slow only the leader's syncs, until it has transferred leadership
     restart             SIGTERM the leader, then restart
+    lag                 keep a follower from applying entries, then SIGTERM or SIGKILL the leader
     clock               step all wall clocks a little and the leader's a lot, then kill the leader
     certificates        renew all and revoke the old ones, then renew again and let those expire
     upgrade             upgrade one replica, with the leader last, and finally raise the rules
@@ -17,8 +20,8 @@
     power               shut down all file systems without flushing, then kill, remount and restart
 
 `partition` stands for all three partitions. No call may fail during `certificates`. Faults that are
-listed with `upgrade` hit the mixed cluster. `stall` stands for pause-all, starve and hung-disk, which
-must end no lease that is being renewed.
+listed with `upgrade` hit the mixed cluster. `stall` stands for pause-all, starve, hung-disk and
+slow-disk, which must end no lease that is being renewed.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from tools.chaos import links, power
 from tools.chaos.calls import CALL_SECONDS
 from tools.chaos.leases import LEASE_SECONDS
 from tools.chaos.links import CUT, Impairment
-from tools.chaos.plan import CERTIFICATES, HUNG_DISK, UPGRADE
+from tools.chaos.plan import CERTIFICATES, HUNG_DISK, LAG, SLOW_DISK, SLOW_LEADER_DISK, UPGRADE
 from tools.chaos.power import PowerDisk
 from tools.support import releases
 from tools.support.certificates import now_s, renew_all
@@ -68,6 +71,8 @@ FULL_DISK_SECONDS: Final = 10.0
 STALL_SECONDS: Final = 2 * LEASE_SECONDS
 STARVED_SECONDS: Final = (0.95, 0.05)
 """The stopped and the running part of each second."""
+SLOW_SYNC_SECONDS: Final = 1.0
+LAG_SECONDS: Final = 3.0
 RENEWAL_STEP_SECONDS: Final = 2
 YEAR_SECONDS: Final = 365 * 86_400
 EXIT_SECONDS: Final = 60.0
@@ -130,6 +135,35 @@ class Injector:
             await asyncio.sleep(STALL_SECONDS)
         finally:
             self.cluster.hung_disk_file.unlink()
+
+    async def slow_disks(self, _leader: str) -> None:
+        """Delay every replica's syncs."""
+        for name in self.cluster.replica_ids:
+            self.cluster.slow_disk_file(name).write_text(str(SLOW_SYNC_SECONDS))
+
+    async def slow_leader_disk(self, leader: str) -> None:
+        """Delay the leader's syncs. The gap is measured until another replica serves."""
+        self.hit = [leader]
+        self.cluster.slow_disk_file(leader).write_text(str(SLOW_SYNC_SECONDS))
+        if leader not in self.cluster.on_release:
+            await self.cluster.wait_leader(other_than=leader)
+
+    async def restore_disks(self) -> None:
+        """Undo slow syncs."""
+        for name in self.cluster.replica_ids:
+            self.cluster.slow_disk_file(name).unlink(missing_ok=True)
+
+    async def stop_leader_beside_lag(self, leader: str) -> None:
+        """The follower lags until writes have resumed, so another replica must take over."""
+        self.cluster.lag_file(self._random.choice(self._followers(leader))).touch()
+        await asyncio.sleep(LAG_SECONDS)
+        self._signal(leader, self._random.choice((signal.SIGTERM, signal.SIGKILL)))
+
+    async def end_lag(self) -> None:
+        """Let the follower catch up, and restart the former leader."""
+        for name in self.cluster.replica_ids:
+            self.cluster.lag_file(name).unlink(missing_ok=True)
+        await self.start_again()
 
     async def restart_leader(self, leader: str) -> None:
         """SIGTERM the leader, which transfers leadership."""
@@ -353,7 +387,7 @@ class Fault:
     @property
     def restarts(self) -> bool:
         """Whether it ends a replica's process."""
-        is_undone = self.end in (Injector.heal, Injector.resume)
+        is_undone = self.end in (Injector.heal, Injector.resume, Injector.restore_disks)
         return not (self.is_invisible or self.is_stall or is_undone)
 
     @property
@@ -381,6 +415,15 @@ FAULTS: Final = {
     "pause-all": _stall(Injector.pause_all),
     "starve": _stall(Injector.starve_all),
     HUNG_DISK: _stall(Injector.hang_disks),
+    SLOW_DISK: Fault(
+        Injector.slow_disks,
+        Injector.restore_disks,
+        hold_ms=(1000 * STALL_SECONDS, 1000 * STALL_SECONDS),
+        fails_over=False,
+        is_stall=True,
+    ),
+    SLOW_LEADER_DISK: Fault(Injector.slow_leader_disk, Injector.restore_disks, fails_over=False),
+    LAG: Fault(Injector.stop_leader_beside_lag, Injector.end_lag),
     "kill-follower": Fault(Injector.kill_follower, Injector.start_again, fails_over=False),
     "kill-all": Fault(Injector.kill_all, Injector.nothing, fails_over=False),
     "restart": Fault(Injector.restart_leader, Injector.start_again),

@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 UPGRADE: Final = "upgrade"
 CERTIFICATES: Final = "certificates"
 HUNG_DISK: Final = "hung-disk"
+SLOW_DISK: Final = "slow-disk"
+SLOW_LEADER_DISK: Final = "slow-leader-disk"
+LAG: Final = "lag"
 LATEST_RELEASE: Final = list(RELEASES)[-1]
 
 

@@ -36,6 +36,7 @@ class Round:
         back_ms: From the end of the fault until every replica had caught up.
         downtime_ms: The sum of all write stalls, and at least the gap.
         fails_over: Whether a running majority lost its leader.
+        failed_calls: Calls that raised an error, or whose outcome stayed unknown.
     """
 
     fault: str
@@ -45,6 +46,7 @@ class Round:
     back_ms: float | None = None
     downtime_ms: float | None = None
     fails_over: bool = True
+    failed_calls: int = 0
 
 
 @dataclass(slots=True)
@@ -77,11 +79,9 @@ class Report:
 
     @property
     def availability(self) -> float:
-        """The fraction of the time in which writes succeeded."""
-        if not self.seconds:
-            return 1.0
-        down_ms = sum(each.downtime_ms or each.gap_ms or 0 for each in self.rounds)
-        return round(max(0.0, 1 - down_ms / 1000 / self.seconds), 5)
+        """The fraction of the calls that were answered."""
+        calls = sum(self.operations.values())
+        return round(self.operations.get("ok", 0) / calls, 5) if calls else 1.0
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON report."""
@@ -116,8 +116,9 @@ class Report:
 
 
 def figures(rounds: Sequence[Round]) -> dict[str, float | int]:
-    """Return the median, p99 and maximum of each timing, and the mean downtime."""
+    """Return the median, p99 and maximum of each timing, the mean downtime and the failed calls."""
     summary: dict[str, float | int] = {"rounds": len(rounds)}
+    summary["failed_calls"] = sum(each.failed_calls for each in rounds)
     for name in ("gap_ms", "slowest_ms", "back_ms"):
         values = sorted(value for each in rounds if (value := getattr(each, name)) is not None)
         if values:
@@ -136,14 +137,15 @@ def figures(rounds: Sequence[Round]) -> dict[str, float | int]:
 def table(report: Report) -> Iterable[str]:
     """Yield the text report, with a row for each fault and etcd setting."""
     gaps = f"{'median':>9} {'p99':>9} {'worst':>9}"
-    yield f"{'writes resumed after':<34} {'rounds':>6} {gaps} {'downtime':>9}  a month at 99.99%"
+    costs = f"{'downtime':>9}  a month at 99.99%  failed calls"
+    yield f"{'writes resumed after':<34} {'rounds':>6} {gaps} {costs}"
     by_fault = report.by_fault()
     for name, rounds in (by_fault | (report.totals() if len(by_fault) > 1 else {})).items():
         yield _line(f"raftalloc, {name}", figures(rounds))
     for setting, summary in report.etcd.items():
-        yield _line(f"etcd {setting}, kill", summary)
+        yield _line(f"etcd {setting}, kill", summary | {"failed_calls": "-"})
     operations = " ".join(f"{name}={count}" for name, count in sorted(report.operations.items()))
-    yield f"availability {report.availability:.3%}; calls: {operations}"
+    yield f"calls: {operations}"
     checks = " ".join(f"{name}={count}" for name, count in report.checks.items())
     yield f"checked: {checks}"
     if report.soak:
@@ -171,4 +173,5 @@ def _line(name: str, summary: dict[str, Any]) -> str:
     values = [summary.get(f"gap_{which}_ms") for which in ("median", "p99", "worst")]
     values.append(summary.get("downtime_mean_ms"))
     texts = " ".join(f"{value:6.0f} ms" if value is not None else "        -" for value in values)
-    return f"{name:<34} {summary['rounds']:>6} {texts} {summary.get('faults_per_month', '-'):>18}"
+    costs = f"{summary.get('faults_per_month', '-'):>18} {summary.get('failed_calls', '-'):>13}"
+    return f"{name:<34} {summary['rounds']:>6} {texts} {costs}"

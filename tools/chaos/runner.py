@@ -142,6 +142,7 @@ class _Run:
     async def _round(self, name: str) -> Round:
         """Inject one fault, from a healthy cluster to a healthy cluster."""
         fault, injector, calls = FAULTS[name], self._injector, self._calls
+        await self._supervised(self._all_caught_up())
         leader = await self._leader_to_hit(spares_witness=fault.restarts)
         calls.slowest, stalled = 0.0, calls.stalled()
         errors = calls.errors
@@ -155,12 +156,20 @@ class _Run:
         with contextlib.suppress(Unavailable):
             await self._supervised(self._all_caught_up())
             back = time.monotonic() - ended
-        if fault.is_invisible and calls.errors > errors:
-            message = f"{calls.errors - errors} calls failed during the fault {name}"
+        failed_calls = calls.errors - errors
+        if fault.is_invisible and failed_calls:
+            message = f"{failed_calls} calls failed during the fault {name}"
             self._report.add([Violation("error", "", 0, message)])
         downtime = max(gap or 0.0, calls.stalled() - stalled)
         return Round(
-            name, victims, _ms(gap), _ms(calls.slowest), _ms(back), _ms(downtime), fault.fails_over
+            name,
+            victims,
+            _ms(gap),
+            _ms(calls.slowest),
+            _ms(back),
+            _ms(downtime),
+            fault.fails_over,
+            failed_calls,
         )
 
     async def _leader_to_hit(self, *, spares_witness: bool) -> str:
@@ -188,7 +197,7 @@ class _Run:
             task.cancel()
 
     async def _all_caught_up(self) -> None:
-        """Wait until all replicas have applied what was acknowledged when the fault ended."""
+        """Wait until all replicas are current, and have applied what was acknowledged by now."""
         cluster, target_index = self._cluster, self._calls.floor
         deadline = time.monotonic() + CATCH_UP_SECONDS
         await cluster.wait_leader(seconds=CATCH_UP_SECONDS)
@@ -197,6 +206,7 @@ class _Run:
             if all(
                 not isinstance(each, RaftallocError)
                 and each.leader_id
+                and not each.catching_up
                 and each.applied_index >= target_index
                 for each in statuses
             ):
@@ -219,7 +229,7 @@ class _Run:
         gap, down, slowest, back = ("never" if each is None else f"{each:.0f} ms" for each in times)
         self._say(
             f"{where}: gap {gap}, downtime {down}, slowest write {slowest}, all back {back}; "
-            f"{self._calls.grants} grants"
+            f"{done.failed_calls} failed calls, {self._calls.grants} grants"
         )
 
 

@@ -172,10 +172,11 @@ def test_etcd_messages_round_trip():
 
 def test_statistics_skip_rounds_without_a_gap():
     rounds = [Round("kill", "n1", float(gap), back_ms=1.0) for gap in range(1, 101)]
-    rounds.append(Round("kill", "n1", None))
+    rounds.append(Round("kill", "n1", None, failed_calls=7))
     found = figures(rounds)
     assert (found["rounds"], found["gap_median_ms"], found["gap_p99_ms"]) == (101, 50.0, 99.0)
     assert found["gap_worst_ms"] == 100.0
-    report = Report(1, rounds=rounds, seconds=50.5)
+    report = Report(1, rounds=rounds, operations={"ok": 63, "failed": 7})
     assert report.availability == 0.9
+    assert report.to_json()["figures"]["kill"]["failed_calls"] == 7
     assert any("raftalloc, kill" in line for line in table(report))

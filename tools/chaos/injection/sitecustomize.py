@@ -50,6 +50,15 @@ def _delay_syncs(path: str) -> None:
     os.fdatasync = delayed(os.fdatasync)  # type: ignore[assignment]
 
 
+def _stop_applying_while_exists(path: str) -> None:
+    from raftalloc.service.peers.skipped_entries import SkipCoordinator
+
+    may_apply = SkipCoordinator.may_apply
+    SkipCoordinator.may_apply = lambda self, index: (
+        not os.path.exists(path) and may_apply(self, index)
+    )
+
+
 def _shorten_retention(seconds: float) -> None:
     """The shortest retention that can be configured is a day."""
     from raftalloc.service.fsm.retention import Retention
@@ -69,6 +78,8 @@ if _path := os.environ.get("CHAOS_HUNG_DISK"):
     _hang_syncs_while_exists(_path)
 if _path := os.environ.get("CHAOS_SLOW_DISK"):
     _delay_syncs(_path)
+if _path := os.environ.pop("CHAOS_LAG", ""):
+    _stop_applying_while_exists(_path)
 if _seconds := os.environ.pop("CHAOS_RETENTION_SECONDS", ""):
     _shorten_retention(float(_seconds))
 if _names := os.environ.get("CHAOS_BUGS"):
