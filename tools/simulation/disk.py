@@ -133,6 +133,7 @@ class SimulatedDisk:
         self.seconds: Callable[[], float] = lambda: 0.0005
         self.generation = 0
         self.is_hung = False
+        self.throttle_seconds = 0.0
         self.kill_after = NEVER
         self.counts: Counter[str] = Counter()
         self.files: dict[str, Inode] = {}
@@ -201,7 +202,8 @@ class SimulatedDisk:
         self._jobs.append((work, done))
         if self.timers is not None:
             generation = self.generation
-            self.timers.call_later(self.seconds(), lambda: self._run(generation))
+            seconds = self.seconds() + self.throttle_seconds
+            self.timers.call_later(seconds, lambda: self._run(generation))
 
     def _run(self, generation: int) -> None:
         if generation != self.generation:

@@ -193,6 +193,7 @@ class ReplicaProcess:
         self.replica_id = replica_id
         self.clock = host.clock
         self.is_open = False
+        self.is_lagging = False
         self.responded_at: dict[str, float] = {}
         """The simulated time of each follower's last response in this term."""
         self.leader_since = 0.0
@@ -278,7 +279,7 @@ class ReplicaProcess:
                     None if self.gossip is None else self.gossip.receive(peer, data)
                 ),
                 skip=partial(self.engine.gate.call, self.engine.skip),
-                may_apply=lambda _index: self.engine.has_capacity,
+                may_apply=lambda _index: self.engine.has_capacity and not self.is_lagging,
             ),
             timing=replace(
                 TIMING,

@@ -30,6 +30,7 @@ from tools.simulation.faults.edges import EdgeFailovers
 from tools.simulation.faults.membership import Operator
 from tools.simulation.faults.nemesis import Nemesis
 from tools.simulation.faults.plan import draw_plan, without_faults
+from tools.simulation.faults.slowdowns import Slowdowns
 from tools.simulation.faults.stalls import Stalls
 from tools.simulation.loop import START_SECONDS, Livelock, new_loop
 from tools.simulation.network import NetworkConditions, SimNetwork
@@ -166,6 +167,9 @@ class World:
         if kinds.EDGE in plan.names:
             tasks.append(self.loop.create_task(run_pool_clients(self), name="pools"))
             nemeses.append(self.loop.create_task(self.edges.run(), name="edges"))
+        if names := [name for name in kinds.SLOWDOWNS if name in plan.names]:
+            slowdowns = Slowdowns(self, RandomSource(self.seed, "slowdowns"), self._disks)
+            nemeses.append(self.loop.create_task(slowdowns.run(names), name="slowdowns"))
         if kinds.STALL in plan.names:
             witness = LeaseWitness(self)
             tasks.append(self.loop.create_task(witness.run(), name="witness"))

@@ -17,6 +17,10 @@ KILL_ON_MESSAGE = "kill-on-message"
 LEADER_TRANSFER = "leader-transfer"
 DISK_ERROR = "disk-error"
 SLOW_DISK = "slow-disk"
+THROTTLED_DISK = "throttled-disk"
+"""Syncs that outlast an election timeout for some seconds, on one replica or on all."""
+LAG = "lag"
+"""A replica receives entries but applies none for some seconds, and the leader may then leave."""
 FLOOD = "flood"
 """A burst of entries on the leader, which makes logs diverge under partitions."""
 BIT_FLIP = "bit-flip"
@@ -54,6 +58,8 @@ CHANGES = (ADD_MEMBER, REMOVE_MEMBER, LOST_DISK, REPLACE_LEADER)
 """Membership changes, which the operator makes one at a time."""
 CONDITIONS = (PACKET_LOSS, LATENCY, CLOCK_DRIFT, KILL_ON_MESSAGE, SLOW_DISK)
 """Present throughout a run."""
-ALL = (*EVENTS, *CHANGES, *CONDITIONS, EDGE, STALL)
+SLOWDOWNS = (THROTTLED_DISK, LAG)
+"""Injected one after another, beside the other faults (slowdowns.py)."""
+ALL = (*EVENTS, *CHANGES, *CONDITIONS, *SLOWDOWNS, EDGE, STALL)
 OPT_IN = (BIT_FLIP,)
 """Run only when selected by name, because some oracles do not hold after them."""

@@ -40,6 +40,16 @@ class FaultPlan:
 
 def draw_plan(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
     """Include each allowed fault with probability 1/2 (`EDGE`: 1/3, `STALL`: 1/10), and at least one."""
+    others = [name for name in allowed if name not in kinds.SLOWDOWNS]
+    plan = _draw_with_stalls(rng, others)
+    if kinds.STALL in plan.names:
+        return plan
+    slowdowns = [name for name in allowed if name in kinds.SLOWDOWNS]
+    drawn = [name for name in slowdowns if not others or rng.happens(1 / 2)]
+    return replace(plan, names=(*plan.names, *drawn))
+
+
+def _draw_with_stalls(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
     others = [name for name in allowed if name != kinds.STALL]
     plan = _draw_with_edges(rng, others)
     if kinds.STALL not in allowed or (others and not rng.happens(1 / 10)):

@@ -31,10 +31,12 @@ from raftalloc.raft.protocol.durability_gate import DurabilityGate
 from raftalloc.raft.protocol.election import Election
 from raftalloc.raft.protocol.follower import Follower
 from raftalloc.raft.protocol.interim_leader import InterimLeader
+from raftalloc.raft.protocol.lag import LagMeter
 from raftalloc.raft.protocol.read_index import ReadIndex
 from raftalloc.raft.protocol.replication import Inflights, Replicator
 from raftalloc.raft.protocol.snapshot_install import SnapshotReceiver
 from raftalloc.raft.protocol.snapshot_send import SnapshotSender
+from raftalloc.raft.protocol.successors import Successors
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.service import series
 from raftalloc.service.fsm import outage_meter
@@ -233,6 +235,47 @@ MUTANTS = {
             "a leader with a stalled disk does not step down",
             ((Election, "check_disk_progress", lambda self: None),),
             (kinds.SLOW_DISK, kinds.ISOLATE),
+        ),
+        Mutant(
+            "keepalive-acknowledges",
+            "S5",
+            "a response that is sent during a slow sync acknowledges the unsynced entries",
+            (
+                (
+                    DurabilityGate,
+                    "send_keepalive",
+                    lambda self, node, response: self._transport.send(node, response),
+                ),
+            ),
+            (kinds.THROTTLED_DISK,),
+        ),
+        Mutant(
+            "keepalive-while-hung",
+            "A1",
+            "a follower with a hung disk keeps its leader in office",
+            ((Follower, "_is_sync_slow", lambda self: self._journal.is_writing),),
+            (kinds.STALL,),
+        ),
+        Mutant(
+            "slow-votes-ignored",
+            "A2",
+            "a new campaign begins while the votes of the last are being synced",
+            ((Election, "_is_voting", lambda self: False),),
+            (kinds.THROTTLED_DISK, kinds.KILL),
+        ),
+        Mutant(
+            "lagging-replica-campaigns",
+            "A9",
+            "a lagging replica campaigns as early as a current one",
+            ((LagMeter, "is_behind", lambda self: False),),
+            (kinds.LAG,),
+        ),
+        Mutant(
+            "lagging-successor",
+            "A9",
+            "leadership is transferred to a voter that has not applied its log",
+            ((Successors, "current_voters", lambda self, replica_id="": self._ranked_voters()),),
+            (kinds.LAG,),
         ),
         Mutant(
             "no-check-quorum",

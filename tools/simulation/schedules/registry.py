@@ -7,12 +7,12 @@ safeguard for that property is removed. Defect ids such as S1 are listed in docs
 import inspect
 
 from raftalloc.errors import DataDirectoryError
-from tools.simulation.schedules import membership, raft, snapshots
+from tools.simulation.schedules import membership, raft, slow_replicas, snapshots
 from tools.simulation.schedules.replica import stopped_clock
 
 SCHEDULES = {
     name: function
-    for module in (raft, membership, snapshots)
+    for module in (raft, membership, snapshots, slow_replicas)
     for name, function in vars(module).items()
     if inspect.isfunction(function)
     and function.__module__ == module.__name__
