@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 WAIT_SECONDS: Final = 3.0
 SCRAPE_WAIT_SECONDS: Final = 0.5
 QUERY_SECONDS: Final = 30.0
-CATCH_UP_ENTRIES_MAX: Final = 2_000
+CATCH_UP_EVENTS_MAX: Final = 10_000
 """A busy replica reads the rollups as they are, instead of folding its backlog at full speed."""
 REFUSALS_MAX: Final = 10_000
 _STALE_SHARE: Final = 0.01
@@ -225,7 +225,7 @@ class SpendingMonitor:
             self._start("bills", read)
 
     async def _run(self, task: str, now_ms: int, *arguments: object) -> Any:
-        if self._follower.lag <= CATCH_UP_ENTRIES_MAX:
+        if self._follower.lag_events <= CATCH_UP_EVENTS_MAX:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_SECONDS):
                     await self._follower.reach(self._engine.index)

@@ -79,6 +79,7 @@ class RollupFollower:
         self._progress = asyncio.Event()
         self._timer: Timer | None = None
         self._events_to_start = START_EVENTS
+        self._events_per_entry = 1.0
         self._failure: RaftallocError | None = None
         self._failing_since: float | None = None
         self._tasks = [asyncio.create_task(self._run(), name="rollups")]
@@ -93,6 +94,11 @@ class RollupFollower:
         if not (self.worker.is_running or self._failure):
             return 0
         return max(0, self._engine.index - self.worker.position.folded_index)
+
+    @property
+    def lag_events(self) -> float:
+        """An estimate of the work in `lag`, since an entry may hold thousands of events."""
+        return self.lag * max(self._events_per_entry, 1)
 
     @property
     def is_copying(self) -> bool:
@@ -132,6 +138,8 @@ class RollupFollower:
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         self._pacer.record_events(len(applied.events))
+        # This is the mean of about the entries that are not folded yet.
+        self._events_per_entry += (len(applied.events) - self._events_per_entry) / max(self.lag, 1)
         if self._events_to_start > 0:
             self._events_to_start -= len(applied.events)
             if self._events_to_start <= 0:

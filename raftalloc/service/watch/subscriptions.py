@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 EVENTS_MAX: Final = 1_024
 """Soft limit on events per message, for fairness between streams. Entries are never split."""
+BUFFERED_EVENTS_MAX: Final = 1_000_000
+"""Bounds the memory of a slow stream, since an entry may hold thousands of events."""
 FILTERS_MAX: Final = 4_096
 """Maximum number of active filters per stream."""
 
@@ -240,6 +242,7 @@ class StreamBuffer:
         self._clock = clock
         self._entries_max = entries_max
         self._entries: deque[BufferedMatches] = deque()
+        self._events_count = 0
         self._error: Exception | None = None
         self._wake = asyncio.Event()
         self._timer: Timer | None = None
@@ -248,6 +251,7 @@ class StreamBuffer:
         """Buffer the events of an entry that match one filter."""
         if slot := self._get_slot(index):
             slot.matches.append(match)
+            self._events_count += len(match[1])
 
     def acknowledge_filters(self, index: int, filters: int) -> None:
         """Record that the stream's first `filters` filters are in effect after entry `index`."""
@@ -301,6 +305,7 @@ class StreamBuffer:
             matches.index, matches.filters = slot.index, slot.filters or matches.filters
             matches.matches += slot.matches
             count += sum(len(events) for _, events in slot.matches)
+        self._events_count -= count
         return matches
 
     def _get_slot(self, index: int) -> BufferedMatches | None:
@@ -309,7 +314,7 @@ class StreamBuffer:
         if self._error is not None:
             return None
         if not self._entries or self._entries[-1].index != index:
-            if len(self._entries) >= self._entries_max:
+            if len(self._entries) >= self._entries_max or self._events_count > BUFFERED_EVENTS_MAX:
                 self.end(
                     Overloaded(
                         "this watcher reads too slowly; resume after the last index received"

@@ -146,10 +146,15 @@ def test_filter_preserves_sequence_numbers(run: Run, from_index: int):
     run(scenario())
 
 
-def test_slow_reader_gets_its_buffered_events_and_then_an_error(run: Run):
+@pytest.mark.parametrize(("entries_max", "events_max"), [(3, 1_000), (1_000, 3)])
+def test_slow_reader_gets_its_buffered_events_and_then_an_error(
+    run: Run, monkeypatch, entries_max, events_max
+):
+    monkeypatch.setattr("raftalloc.service.watch.subscriptions.BUFFERED_EVENTS_MAX", events_max)
+
     async def scenario() -> None:
         replica = await Replica().open()
-        watches = watches_of(replica, buffer_entries=3)
+        watches = watches_of(replica, buffer_entries=entries_max)
         await replica.submit(node())
         stream = watches.watch(0, ANY)
         first = await anext(stream)
