@@ -36,6 +36,7 @@ from raftalloc.runtime.memory import (
 )
 from raftalloc.runtime.system import explain_bind_failure
 from raftalloc.server.stop_signals import StopSignals
+from raftalloc.server.systemd import announce_start
 from raftalloc.server.transport.descriptors import raise_descriptor_limit, watch_connections
 from raftalloc.server.transport.eviction import Evictor
 from raftalloc.server.transport.grpc_server import GrpcServer
@@ -170,6 +171,7 @@ async def serve(
         # Installing a snapshot replaces the state, so the old one must become collectable.
         running.on_snapshot_installed("gc", refreeze_gc)
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
+        watchers.append(asyncio.create_task(announce_start(running, ports.clock)))
         await _publish_readiness(stop, running, grpc_server, evictor)
     finally:
         for watcher in watchers:

@@ -1,6 +1,9 @@
-"""A replica whose disk hangs, or whose history does not arrive, for as long as a file exists.
+"""A replica that is impaired for as long as a file exists beside the configuration.
 
-The files are `REPLICA.hung` and `REPLICA.slow`, beside the configuration.
+REPLICA.hung        its disk hangs
+REPLICA.throttled   its disk is slow
+REPLICA.lagging     it applies no entry
+REPLICA.slow        its history does not arrive
 """
 
 import asyncio
@@ -11,6 +14,7 @@ from pathlib import Path
 
 from raftalloc.server.main import main
 from raftalloc.service.fsm.event_log import Gaps
+from raftalloc.service.peers.skipped_entries import SkipCoordinator
 
 
 def impair(prefix):
@@ -20,6 +24,8 @@ def impair(prefix):
     def hanging_sync(descriptor):
         while prefix.with_suffix(".hung").exists():
             time.sleep(0.1)
+        if prefix.with_suffix(".throttled").exists():
+            time.sleep(0.7)
         fdatasync(descriptor)
 
     async def slow_fill(*arguments):
@@ -29,6 +35,7 @@ def impair(prefix):
 
     os.fdatasync = hanging_sync
     Gaps.fill = slow_fill
+    SkipCoordinator.may_apply = lambda *_: not prefix.with_suffix(".lagging").exists()
 
 
 if __name__ == "__main__":

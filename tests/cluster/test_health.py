@@ -76,6 +76,30 @@ async def hang_the_leaders_disk(cluster, client):
     await wait_until_healthy(cluster)
 
 
+async def hold_back_a_follower(cluster, client):
+    follower = min(set(cluster.replica_ids) - {await cluster.wait_leader()})
+    switch = cluster.directory / f"{follower}.lagging"
+    switch.touch()
+    await allocate(client, 1)
+    await wait_until_unready(cluster, follower, "not applied yet")
+    code, problems = await check_strictly(cluster)
+    switch.unlink()
+    assert code == 1
+    assert f"{follower} is catching up" in problems
+    await wait_until_healthy(cluster)
+
+
+async def slow_all_disks(cluster, client):
+    switches = [cluster.directory / f"{name}.throttled" for name in cluster.replica_ids]
+    for switch in switches:
+        switch.touch()
+    await allocate(client, 5)
+    _, report, _ = await run_cli(cluster, "status", "-e", ",".join(cluster.endpoints))
+    for switch in switches:
+        switch.unlink()
+    assert sum("the disk is slow" in warning for warning in report["warnings"]) == 3
+
+
 async def replace_a_replica(cluster, client):
     await allocate(client, 100)  # The log is compacted, so the new replica needs a snapshot.
     switch = cluster.directory / "n3.slow"
@@ -94,7 +118,7 @@ async def replace_a_replica(cluster, client):
     assert replaced.history_from_index == original.history_from_index
 
 
-def test_strict_status_fails_for_a_hung_disk_and_for_missing_history(tmp_path, run, monkeypatch):
+def test_status_names_hung_and_slow_disks_lag_and_missing_history(tmp_path, run, monkeypatch):
     async def scenario():
         cluster = ImpairedCluster.create(tmp_path, any_ports=True, settings=FREQUENT_SNAPSHOTS)
         async with cluster:
@@ -103,6 +127,8 @@ def test_strict_status_fails_for_a_hung_disk_and_for_missing_history(tmp_path, r
             async with Client(cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S) as client:
                 await register_fleet(client)
                 await hang_the_leaders_disk(cluster, client)
+                await hold_back_a_follower(cluster, client)
+                await slow_all_disks(cluster, client)
                 await replace_a_replica(cluster, client)
 
     monkeypatch.setenv("PYTHONPATH", str(releases.ROOT), prepend=os.pathsep)

@@ -9,6 +9,7 @@ import select
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections import defaultdict
@@ -61,11 +62,19 @@ def start(unit, pid_file):
         if settings["Type"] == ["oneshot"]:
             subprocess.run(words, env=environment, check=True, **options)
             continue
-        with open(os.environ["JOURNAL"], "a") as log:
+        with (
+            open(os.environ["JOURNAL"], "a") as log,
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications,
+        ):
+            notifications.bind(f"\0notify-{os.getpid()}")
+            environment["NOTIFY_SOCKET"] = f"@notify-{os.getpid()}"
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             pid_file.write_text(
                 str(subprocess.Popen(words, env=environment, **streams, **options).pid)
             )
+            if settings["Type"] == ["notify"]:
+                notifications.settimeout(120)
+                assert notifications.recv(100) == b"READY=1"
 
 
 def stop(pid_file):

@@ -172,6 +172,11 @@ class RunningReplica:
             return "this replica is still becoming the leader"
         return self._describe_lag() or self.leader_probe.problem
 
+    def is_catching_up(self) -> bool:
+        """Return whether lag is what keeps the replica from being ready."""
+        lag = self._describe_lag()
+        return bool(lag) and self.not_ready_reason() == lag
+
     async def wait_until_leader(self) -> None:
         """Wait until this replica leads and accepts commands (milliseconds if it is alone)."""
         while not self._ticker.is_active_leader:

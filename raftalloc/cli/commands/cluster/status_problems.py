@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1.admin_pb2 import StatusResponse
 
+_SLOW_SYNCS: Final = "syncs"
 _STORE_REMEDIES: Final = {
     "events": "replace this replica; if it is the only one, back it up and restore the backup",
     "snapshots": "check the disk; the next two snapshots replace it",
     "disk": "free some space or enlarge the volume; never delete files in the data directory",
     "archive": "check storage.archive_dir and its mount; archiving resumes by itself",
     "writes": "check the disk; the replica serves again when the write returns",
-    "syncs": "check the volume's IOPS limit and its other users, or move the data to a faster disk",
 }
 
 
@@ -63,14 +63,24 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
             text = f"{each.replica_id}: its wall clock is {_describe(error_ms)} the cluster's"
             yield Problem(text, "synchronize it with NTP")
         for store, problem in sorted(each.store_problems.items()):
-            yield Problem(f"{each.replica_id}: {problem}", _STORE_REMEDIES.get(store, ""))
+            if store != _SLOW_SYNCS:
+                yield Problem(f"{each.replica_id}: {problem}", _STORE_REMEDIES.get(store, ""))
         if each.catching_up:
             text = f"{each.replica_id} is catching up: {each.catching_up}"
             yield Problem(text, "wait for it before you stop another replica")
+        elif latest.role == "leader" and each is not latest and _has_lost_leader(each):
+            text = f"{each.replica_id} has no contact with the leader, so it may be behind"
+            yield Problem(
+                text, "wait for it; if this lasts, check the network between the Raft ports"
+            )
 
 
 def find_warnings(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
-    """Yield the warnings that do not fail `--strict`, because the replicas are healthy."""
+    """Yield the warnings that do not fail `--strict`, because the replicas can serve."""
+    for status in responses:
+        if slowness := status.store_problems.get(_SLOW_SYNCS):
+            remedy = "look for other writers and exhausted I/O credits, or move to a faster disk"
+            yield Problem(f"{status.replica_id}: {slowness}", remedy)
     shortened = [status for status in responses if status.history_shortened and not status.removed]
     if shortened:
         names = ", ".join(status.replica_id for status in shortened)
@@ -80,6 +90,10 @@ def find_warnings(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
             "less than storage.retention_days",
             "raise storage.retention_gb if the disk has room, or lower storage.retention_days",
         )
+
+
+def _has_lost_leader(status: StatusResponse) -> bool:
+    return not (status.leader_address or status.without_seat or status.divergence)
 
 
 def _describe(offset_ms: int) -> str:

@@ -130,7 +130,9 @@ function problemNotice(replicas) {
       Math.abs(offset + Number(status.wall_clock_offset_ms)) > OFFSET_WARNING_MS && `The clock of ${name} is wrong.`,
       status.refuses_new_work && "New work is refused, because disk space is low.",
       status.catching_up && `${name} is catching up.`,
-      ...Object.keys(status.store_problems ?? {}).map((store) => `${name} has a problem with its ${store}.`),
+      ...Object.keys(status.store_problems ?? {}).map((store) =>
+        store === "syncs" ? `${name} has a slow disk.` : `${name} has a problem with its ${store}.`,
+      ),
     ];
   });
   const text = [...new Set(problems.filter(Boolean))].join(" ");
