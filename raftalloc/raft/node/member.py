@@ -146,7 +146,8 @@ class RaftNode:
         """Called when this replica becomes ready to accept proposals."""
         self._was_raft_leader = False
         self._was_ready_leader = False
-        self._transferring = False
+        self._active_transfer: object | None = None
+        """Several transfers may wait for their targets, but only this one proceeds."""
         self._gossip_at = 0.0
         self._gossip_term = 0
         self._connected: frozenset[object] = frozenset()
@@ -351,7 +352,7 @@ class RaftNode:
     @property
     def is_transferring(self) -> bool:
         """Whether this leader rejects proposals because it is transferring leadership."""
-        return self._transferring
+        return self._active_transfer is not None
 
     async def transfer_leadership(self, to_replica_id: str) -> str:
         """Transfer leadership and return the new leader's id.
@@ -369,25 +370,27 @@ class RaftNode:
         self._check_transfer_target(to_replica_id)
         seconds = TRANSFER_SECONDS + core.journal.syncs.allowance_seconds
         deadline = self.clock.monotonic() + seconds
+        transfer = object()
         is_requested = False
         try:
             while self.clock.monotonic() < deadline:
                 self._require_running()
                 if self.leader_id not in ("", self.replica_id):
                     return self.leader_id
-                if not is_requested:
-                    is_requested = self._request_campaign(core, to_replica_id)
+                if not is_requested and self._active_transfer in (None, transfer):
+                    is_requested = self._request_campaign(core, transfer, to_replica_id)
                 await self.clock.sleep(_POLL_SECONDS)
         finally:
-            self._transferring = False
+            if self._active_transfer is transfer:
+                self._active_transfer = None
         raise Unavailable(
             f"leadership transfer timed out after {seconds:.0f} s; "
             "check that the target replica is running and caught up"
         )
 
-    def _request_campaign(self, core: RaftCore, replica_id: str) -> bool:
+    def _request_campaign(self, core: RaftCore, transfer: object, replica_id: str) -> bool:
         """Take the next step of a transfer, and return whether the target was asked to campaign."""
-        self._transferring = bool(core.successors.current_voters(replica_id))
+        self._active_transfer = transfer if core.successors.current_voters(replica_id) else None
         # The target needs the whole log to win, so let pending proposals finish.
         return not self._pending and core.successors.request_campaign(replica_id)
 
@@ -550,7 +553,7 @@ class RaftNode:
         return self._core
 
     def _require_leader(self) -> None:
-        if not self.is_leader or self._transferring:
+        if not self.is_leader or self.is_transferring:
             raise self.not_leader_error()
 
     def not_leader_error(self) -> Unavailable:

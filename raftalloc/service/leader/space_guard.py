@@ -155,10 +155,12 @@ class SpaceGuard:
     async def _transfer_leadership(self) -> None:
         if not self._consensus.is_leader or self._clock.monotonic() < self._next_transfer_at:
             return
-        _, with_space = self._classify_voters()
+        low, with_space = self._classify_voters()
         if self._is_majority(with_space):
             self._next_transfer_at = self._clock.monotonic() + TRANSFER_INTERVAL_SECONDS
-            await self._consensus.transfer_leadership(with_space[0])
+            # Raft knows which follower is current and fast, but not which has space.
+            target = "" if low == [self._replica_id] else with_space[0]
+            await self._consensus.transfer_leadership(target)
 
     async def _run_retention(self) -> None:
         # A snapshot needs room itself, and must not be what fills the disk.

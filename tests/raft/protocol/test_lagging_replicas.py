@@ -1,10 +1,12 @@
 """A replica that has received entries but not applied them is behind, and leads only if it must."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from raftalloc.errors import Unavailable
+from raftalloc.service.leader.space_guard import SpaceGuard
 from tests.raft.support.simulated import SimulatedCluster, writing
 from tools.simulation.rng import RandomSource
 from tools.support.waiting import until
@@ -123,5 +125,44 @@ def test_lagging_leader_yields_to_the_first_replica_that_catches_up(tmp_path, ru
             cluster.resume_applying(by_role["follower"].replica_id)
             await asyncio.sleep(0.5)
             assert by_role["follower"].is_leader
+
+    run_virtual(scenario())
+
+
+def test_waiting_transfer_does_not_admit_proposals_during_another(tmp_path, run_virtual):
+    async def scenario():
+        async with writing(SimulatedCluster(tmp_path, 3)) as (cluster, _):
+            leader = await cluster.leader()
+            term = leader.term
+            lagging, current = cluster.others(leader)
+            await fall_behind(cluster, lagging)
+            cluster.slow_disks(0.2, current)
+            await asyncio.sleep(1)
+            await asyncio.gather(*map(leader.transfer_leadership, [lagging, current]))
+            assert await cluster.leader() is cluster.replicas[current]
+            assert leader.term == term + 1
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_leader_low_on_space_transfers_to_the_current_follower(tmp_path, run_virtual, position):
+    async def scenario():
+        async with writing(SimulatedCluster(tmp_path, 3)) as (cluster, _):
+            leader = await cluster.leader()
+            followers = cluster.others(leader)
+            await fall_behind(cluster, followers.pop(position))
+            guard = SpaceGuard(
+                replica_id=leader.replica_id,
+                measure=lambda: Mock(is_low=True, problem="low"),
+                engine=Mock(),
+                consensus=leader,
+                gossip=Mock(peers_low_on_space=set()),
+                clock=cluster.clock,
+            )
+            guard.start()
+            await asyncio.sleep(1)
+            await guard.close()
+            assert leader.leader_id == followers[0]
 
     run_virtual(scenario())
