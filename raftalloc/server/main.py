@@ -65,6 +65,8 @@ _NOT_READY_POLL_SECONDS: Final = 0.1
 _SERVING_POLL_SECONDS: Final = 0.5
 """Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
 _TRANSFER_TIMEOUT_SECONDS: Final = 1.5
+_TRANSFER_TIMEOUT_SECONDS_MAX: Final = 5.0
+"""A slow disk extends the timeout, but the rest of the shutdown needs time too."""
 _TRIM_POLL_SECONDS: Final = 0.5
 _HEAP_GROWTH_TO_COLLECT: Final = 2
 _HEAP_GROWTH_MAX: Final = 3
@@ -269,8 +271,10 @@ async def _shut_down(
     """Transfer leadership, drain in-flight calls and close the replica."""
     log.info("replica is shutting down")
     await grpc_server.set_serving(serving=False)
+    seconds = _TRANSFER_TIMEOUT_SECONDS + running.disk_allowance_seconds
     try:
-        await asyncio.wait_for(running.transfer_leadership(), _TRANSFER_TIMEOUT_SECONDS)
+        async with asyncio.timeout(min(seconds, _TRANSFER_TIMEOUT_SECONDS_MAX)):
+            await running.transfer_leadership()
     except TimeoutError:
         log.info("leadership transfer timed out")
     running.end_streams()

@@ -42,11 +42,14 @@ class DurabilityGate:
         return True
 
     def send_keepalive(self, node: Any, response: dict[str, Any]) -> None:
-        """Send a successful AppendEntries response at once, without its acknowledgement.
+        """Send an AppendEntries response at once, without any acknowledgement.
 
         It shows only that this replica has seen no later term, which a crash cannot make untrue.
+        The index in a rejection is only a hint, which the next consistency check verifies.
         """
-        self._transport.send(node, response | {"next_node_idx": _NOTHING_ACKNOWLEDGED})
+        if response["success"]:
+            response = response | {"next_node_idx": _NOTHING_ACKNOWLEDGED}
+        self._transport.send(node, response)
 
     def release(self) -> None:
         """Send, in order, the messages whose state is now durable. Call after each sync."""

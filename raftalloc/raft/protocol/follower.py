@@ -81,8 +81,10 @@ class Follower:
         if applier.is_stateless:
             response["wants"] = applier.needed_snapshot_index
         self._report_health(response)
-        if response["success"] and self._is_sync_slow():
+        if self._is_sync_slow() and message["term"] == self._raft.term:
             self._transport.send_keepalive(node, response)
+            if not response["success"]:
+                return  # A late copy of the rejection would restart the log repair.
         self._transport.send(node, response)
 
     def _report_health(self, response: Message) -> None:

@@ -130,6 +130,11 @@ class RunningReplica:
     def is_removed(self) -> bool:
         return self._consensus.is_removed
 
+    @property
+    def disk_allowance_seconds(self) -> float:
+        """The time to add to a timeout that covers writes to the Raft log."""
+        return self._stalls.allowance_seconds()
+
     def on_snapshot_installed(self, name: str, callback: Callable[[], None]) -> None:
         """Call the observer `name` after a snapshot from another replica has replaced the state."""
         self._engine.on_snapshot_install(self._engine.guard.wrap(name, callback))

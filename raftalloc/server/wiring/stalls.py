@@ -45,7 +45,7 @@ class StallDetector:
         """The oldest overdue write, or ""."""
         for target, started, seconds_max in self._writes.values():
             seconds = self._clock.monotonic() - started
-            if seconds > seconds_max and seconds > seconds_max + self._allowance_seconds():
+            if seconds > seconds_max and seconds > seconds_max + self.allowance_seconds():
                 return f"the disk has not finished a write to the {target} for {seconds:.0f} s"
         return ""
 
@@ -57,6 +57,6 @@ class StallDetector:
             return ""
         return f"the disk is slow: a write to the Raft log takes {syncs.typical_seconds:.1f} s"
 
-    def _allowance_seconds(self) -> float:
+    def allowance_seconds(self) -> float:
         syncs = self.get_log_syncs()
         return 0.0 if syncs is None else syncs.allowance_seconds

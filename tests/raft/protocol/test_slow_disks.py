@@ -1,9 +1,11 @@
 """Slow disks give slow service, and leadership goes to the fast ones."""
 
 import asyncio
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
+from raftalloc.server.main import _shut_down
 from tests.raft.support.simulated import SimulatedCluster, writing
 from tools.simulation.rng import RandomSource
 
@@ -123,5 +125,43 @@ def test_leader_steps_down_if_the_disks_of_all_followers_hang(tmp_path, run_virt
             await asyncio.sleep(4)
             assert leader.role != "leader"
             assert leader.commit_index == committed
+
+    run_virtual(scenario())
+
+
+def test_lost_message_on_slow_disks_causes_no_election(tmp_path, run_virtual):
+    async def scenario():
+        async with writing(SimulatedCluster(tmp_path, 3)) as (cluster, _):
+            leader = await cluster.leader()
+            term = leader.term
+            cluster.slow_disks(1, *cluster.ids)
+            cluster.cut_power(cluster.others(leader)[0])
+            await asyncio.sleep(3)
+            delivered = asyncio.create_task(leader.propose(b"delivered"))
+            await asyncio.sleep(0.01)
+            send = cluster.network.send
+            cluster.network.send = lambda *_: True
+            lost = asyncio.create_task(leader.propose(b"lost"))
+            await asyncio.sleep(0.01)
+            cluster.network.send = send
+            await asyncio.gather(delivered, lost)
+            assert leader.term == term
+
+    run_virtual(scenario())
+
+
+def test_shutdown_waits_for_a_transfer_on_slow_disks(tmp_path, run_virtual):
+    async def scenario():
+        async with writing(SimulatedCluster(tmp_path, 3)) as (cluster, _):
+            leader = await cluster.leader()
+            cluster.slow_disks(1, *cluster.ids)
+            await asyncio.sleep(3)
+            running = Mock(
+                disk_allowance_seconds=leader.syncs.allowance_seconds,
+                transfer_leadership=lambda: leader.transfer_leadership(""),
+                close=AsyncMock(),
+            )
+            await _shut_down(MagicMock(), running, AsyncMock(), AsyncMock())
+            assert leader.leader_id in cluster.others(leader)
 
     run_virtual(scenario())
