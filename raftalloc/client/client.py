@@ -8,10 +8,12 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from raftalloc.client.batching.writes import WriteBatcher
+from raftalloc.client.rpc.first_contact import Contact, FirstContact
 from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
 from raftalloc.client.rpc.outages import KnownCluster, Outages
@@ -40,7 +42,7 @@ from raftalloc.client.stubs.services import (
     UsageService,
 )
 from raftalloc.client.stubs.throttle import ThrottleService
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import Forbidden, InvalidRequest, Overloaded
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
@@ -131,6 +133,7 @@ class Client:
                 "specify either a list of addresses or a transport, not both",
                 'for example, ["127.0.0.1:7001"]',
             )
+        self._first_contact: FirstContact | None = None
         if transport is not None:
             if token:
                 raise InvalidRequest("token", "cannot be added to a transport", "pass endpoints")
@@ -139,7 +142,7 @@ class Client:
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
-            router = _build_router(addresses, files, resolve_token(token))
+            router, self._first_contact = _build_router(addresses, files, resolve_token(token))
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
         self._caller = caller
@@ -227,7 +230,22 @@ def expect_cluster(client: Client, find_known: Callable[[], KnownCluster | None]
     client._caller.outages.find_known_cluster = find_known
 
 
-def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
+async def check_reachable(client: Client) -> None:
+    """Raise an error if the cluster cannot be used. One that is only busy passes."""
+    timeout = client._caller.timeout
+    if (contact := client._first_contact) is not None:
+        started_at = loop_time()
+        await contact.connect(timeout)
+        if contact.is_congested:
+            return
+        timeout = max(timeout - (loop_time() - started_at), timeout / 2)
+    with suppress(Forbidden, Overloaded):  # A node may not read.
+        await client.usage.utilization(timeout=timeout)
+
+
+def _build_router(
+    addresses: Sequence[str], tls: TlsFiles | None, token: str
+) -> tuple[Router, FirstContact]:
     transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
     members = shared_members(tuple(addresses), tls)
     refresher: MemberRefresher | None = None
@@ -238,11 +256,16 @@ def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) ->
             transport.on_members_lost = refresher.start
         return traced(transport, address)
 
+    async def check_health(address: str) -> Contact:
+        router.transport(address)
+        return await transports[address].check_health()
+
     if tls is not None and not tls.certificate:
         # Leader hints name the ports that need a certificate, so rely on forwarding instead.
-        return Router(
+        router = Router(
             addresses, connect, loop_time, follows_hints=False, outages=Outages(members, loop_time)
         )
+        return router, FirstContact(router, check_health, loop_time)
     probe = LivenessProbe(connect, loop_time)
     router = Router(
         addresses,
@@ -253,4 +276,4 @@ def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) ->
     )
     probe.attach(router)
     refresher = MemberRefresher(router, transports)
-    return router
+    return router, FirstContact(router, check_health, loop_time)

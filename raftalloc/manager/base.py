@@ -6,16 +6,15 @@ import asyncio
 import atexit
 import os
 import threading
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.client.client import TIMEOUT_S, Client
+from raftalloc.client.client import TIMEOUT_S, Client, check_reachable
 from raftalloc.client.handles.session import Session
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.registry import UnboundLimiters
-from raftalloc.errors import Forbidden, InvalidRequest, Overloaded
+from raftalloc.errors import InvalidRequest
 from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.manager.connection import Connection
 from raftalloc.manager.copies import Settings, export_settings, restore_copy
@@ -104,9 +103,7 @@ class ManagerBase(AsyncOnly):
         try:
             # An agent that only acquires and uses limiters then needs no other connection.
             session = (await asyncio.to_thread(self._connect)).background
-            # The cluster has answered, even if it is busy or the caller is a node that may not read.
-            with suppress(Forbidden, Overloaded):
-                await session.call(session.client.usage.utilization())
+            await session.call(check_reachable(session.client))
         except BaseException:
             await self.close()
             self._is_closed = False

@@ -87,7 +87,7 @@ class Acquirer:
         Rejections are returned in the decision. Client errors propagate. Pass `sent` if the request
         was already submitted in a batch.
         """
-        deadline = deadline or WaitDeadline(self._client, request.wait_ms)
+        deadline = deadline or WaitDeadline.of(self._client, request)
         receipt = sent or Receipt()
         self._open[receipt] = request
         try:

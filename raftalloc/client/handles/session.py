@@ -83,7 +83,7 @@ class Session:
         deadline: WaitDeadline | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        deadline = deadline or WaitDeadline(self.client, request.wait_ms)
+        deadline = deadline or WaitDeadline.of(self.client, request)
         decision = await self._decide(request, sent, on_queued, deadline, names_deadlock=False)
         allocation = self._to_handle(decision)
         try:
@@ -165,7 +165,7 @@ class Session:
 
         Pass `deadline` if the request's wait began with earlier calls.
         """
-        deadline = deadline or WaitDeadline(self.client, request.wait_ms)
+        deadline = deadline or WaitDeadline.of(self.client, request)
         decision = await self._decide_with_lease(request, on_queued, deadline)
         allocation = self._to_handle(decision)
         try:

@@ -39,6 +39,7 @@ class Outages:
         self._untrusted: set[str] = set()
         self.find_known_cluster: Callable[[], KnownCluster | None] = lambda: None
         self.is_client_closed = False
+        self.has_response = False
         self.is_congested = False
         """Whether the latest attempt timed out or was shed, so that more attempts would add to a load."""
 
@@ -47,7 +48,11 @@ class Outages:
         """The time since the first failure after the last response."""
         return 0.0 if self._started_at is None else self._now() - self._started_at
 
+    def record_connection(self) -> None:
+        self._members.was_reached = True
+
     def record_response(self) -> None:
+        self.has_response = True
         self._members.was_reached = True
         self._started_at = None
         self._untrusted.clear()

@@ -34,7 +34,7 @@ DIRECT_DIAL_PAUSE_S: Final = 30.0
 DIAL_TIMEOUT_S_MIN: Final = 1.0
 DIAL_TIMEOUT_S_MAX: Final = 4.0
 """The timeout and the pause after it double, because every client redials during an outage."""
-_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 _SERVING: Final = b"\x08\x01"
 """An encoded HealthCheckResponse, which spares clients the package that defines it."""
 
@@ -116,6 +116,8 @@ class Redialer:
         now = asyncio.get_running_loop().time
         if is_direct and not self._may_dial_directly(now()):
             return False
+        if not (self._was_answered or self._channels.is_open()):
+            return False  # The first handshake has its own timeout.
         with self._channels.current() as current:
             health = asyncio.create_task(
                 _is_serving(current, None, is_direct), name="redial-health"
@@ -147,6 +149,6 @@ class Redialer:
 
 async def _is_serving(channel: Channel, timeout_s: float | None, is_direct: bool) -> bool:
     with contextlib.suppress(grpc.aio.AioRpcError):
-        status = await channel.unary(_HEALTH_CHECK)(b"", timeout=timeout_s)
+        status = await channel.unary(HEALTH_CHECK)(b"", timeout=timeout_s)
         return is_direct or status == _SERVING
     return False

@@ -18,8 +18,9 @@ from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
 from raftalloc.client.rpc.closed_port import ClosedPort
+from raftalloc.client.rpc.first_contact import Contact
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
-from raftalloc.client.rpc.redial import Redialer
+from raftalloc.client.rpc.redial import HEALTH_CHECK, Redialer
 from raftalloc.client.rpc.status import (
     DELAY,
     ERROR,
@@ -240,6 +241,22 @@ class GrpcTransport:
     def receives_members(self) -> bool:
         """Whether an open stream has announced the members, and so will announce changes."""
         return any(each.has_announced_members and not each.task.done() for each in self._streams)
+
+    async def check_health(self) -> Contact:
+        """Connect, and wait for any answer to a health check."""
+        with self._get_channel() as channel:
+            try:
+                await channel.unary(HEALTH_CHECK)(b"", timeout=OPEN_TIMEOUT_S)
+            except grpc.aio.AioRpcError as error:
+                if is_handshake_timeout(error.details() or ""):
+                    self._drop_if_unconnected(channel, error)
+                    return Contact.HANDSHAKE_TIMED_OUT
+                is_late = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+                if not is_late:
+                    return Contact.FAILED
+                if not self._channels.is_open():
+                    return Contact.HANDSHAKE_TIMED_OUT
+        return Contact.CONNECTED
 
     async def request_members(self) -> None:
         """Open a stream without a call."""

@@ -273,7 +273,7 @@ class _Runner:
 
     async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
         """Return the allocation, its GPUs and the variables that name its suppliers."""
-        deadline = WaitDeadline(session.client, self._request.wait_ms)
+        deadline = WaitDeadline.of(session.client, self._request)
         nodes = await deadline.read(
             lambda: _pin_to_host(session.client, self._request, self._hostname)
         )

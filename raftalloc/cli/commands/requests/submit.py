@@ -74,7 +74,7 @@ def submit(
         request.idempotency.key = key
 
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
-        deadline = WaitDeadline(client, request.wait_ms)
+        deadline = WaitDeadline.of(client, request)
 
         async def send() -> allocator_pb2.AllocateResponse:
             receipt = Receipt()

@@ -7,8 +7,9 @@ the client's whole timeout: a short `wait` must not fail where a request without
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Self, TypeVar
 
+from raftalloc.api.v1.types_pb2 import PRIORITY_CRITICAL
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.rpc.retry import loop_time
@@ -17,6 +18,7 @@ from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavail
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from raftalloc.api.v1.allocator_pb2 import AllocateRequest
     from raftalloc.client.client import Client
 
 T = TypeVar("T")
@@ -24,6 +26,8 @@ T = TypeVar("T")
 PAUSE_S_MAX: Final = 1.0
 CONGESTED_PAUSE_S_MAX: Final = 30.0
 """After timeouts, the pause grows with each round, until few enough clients are trying at once."""
+SURGE_SHARE: Final = 0.5
+"""The part of its wait for which a new client may give way to others that are connecting."""
 ROUND_S_MIN: Final = 0.1
 """A shorter round would probably time out, and leave the outcome of a write unknown."""
 
@@ -36,6 +40,17 @@ class WaitDeadline:
         self._now = now
         self._caller = client._caller
         self._ends_at = self._now() + wait_ms / 1000
+        self._first_contact = client._first_contact
+
+    @classmethod
+    def of(
+        cls, client: Client, request: AllocateRequest, now: Callable[[], float] = loop_time
+    ) -> Self:
+        """Return the deadline of a request. A CRITICAL one never pauses for a surge."""
+        deadline = cls(client, request.wait_ms, now)
+        if request.priority == PRIORITY_CRITICAL:
+            deadline._first_contact = None
+        return deadline
 
     @property
     def remaining_s(self) -> float:
@@ -58,6 +73,12 @@ class WaitDeadline:
     async def retry(self, attempt: Callable[[float | None], Awaitable[T]]) -> T:
         """Repeat `attempt`, which takes its timeout: None in the first round, for the client's own."""
         outages = self._caller.outages
+        if self._first_contact is not None and not outages.has_response:
+            await self._first_contact.wait_for_turn(
+                SURGE_SHARE * self.remaining_s, self._caller.timeout
+            )
+            if outages.is_client_closed:
+                raise closed_error()
         seconds = None
         is_unknown = False
         rounds = 0

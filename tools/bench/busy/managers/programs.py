@@ -23,6 +23,7 @@ from typing import Any, Final
 from raftalloc import RaftallocError, ResourceManager
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.rpc.loop_thread import LoopThread
+from raftalloc.client.rpc.members import shared_members
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.manager import backend
 from raftalloc.server.transport.wakeups import merge_grpc_wakeups
@@ -124,6 +125,7 @@ class Programs:
         """Create the managers. They connect at their first call."""
         self._managers = [ResourceManager(**self._connection) for _ in range(managers)]
         for manager in self._managers:
+            shared_members.cache_clear()  # Agents in separate processes share no knowledge.
             manager._connect()
 
     async def _start(self, program: str, **arguments: Any) -> None:
