@@ -2,7 +2,8 @@
 
 A firewall drops idle connections silently, and a load balancer keeps established ones when a health check
 fails. After a refusal or a silence, the client checks the health of its connection. If that fails, it opens
-a second one and checks that too. Where the address is that of one replica, any answer counts as serving.
+a second one and checks that too. Where the address is that of one replica, any answer counts as serving,
+and a connection in regular use is checked only after a timeout: its calls may be waiting for admission.
 
 Invariant: the connection changes only from a replica that is not serving to one that is. An outage of
 the whole cluster, or a call that is merely long, therefore interrupts nothing.
@@ -29,6 +30,8 @@ CHECK_AFTER_S: Final = 0.75
 HEALTH_TIMEOUT_S: Final = 0.5
 DIRECT_HEALTH_TIMEOUT_S: Final = 2.0
 """A silent replica is more often busy than cut off, and handshakes would add to its load."""
+IDLE_S: Final = 15.0
+"""No firewall forgets a connection sooner, and holders and waiters renew more often."""
 DIRECT_DIAL_PAUSE_S: Final = 30.0
 """The time without a second connection to one replica, after one that did not help."""
 DIAL_TIMEOUT_S_MIN: Final = 1.0
@@ -53,6 +56,7 @@ class Redialer:
         self._dial_timeout_s = DIAL_TIMEOUT_S_MIN
         self._next_direct_dial_at = 0.0
         self._was_answered = False
+        self._answered_at = float("inf")
         self._is_closed = False
 
     def __enter__(self) -> None:
@@ -63,6 +67,14 @@ class Redialer:
         self._waiting -= 1
         self._has_response |= error_type is None
         self._was_answered |= error_type is None
+
+    def is_worth_watching(self, now: float) -> bool:
+        """Return whether a short silence is a reason to check the connection."""
+        return now - self._answered_at >= IDLE_S or self._may_be_balanced()
+
+    def record_response(self, now: float) -> None:
+        self._answered_at = now
+        self._has_response = self._was_answered = True
 
     def record_refusal(self) -> None:
         """Note a call that the replica could not serve, or did not answer in time."""

@@ -166,6 +166,9 @@ class GrpcTransport:
         ping_after = float(options.get(PING_AFTER, 0))
         # A long poll has pings instead, and the renewal of a long lease can wait for its timeout.
         is_patient = ping_after or float(options.get(DELAY, 0)) >= UNHURRIED_DELAY_S
+        is_watched = (
+            not is_patient and self._members is not None and self._redialer.is_worth_watching(now())
+        )
         if self._closed_port is not None:
             await self._check_port()
         while result is None:
@@ -174,7 +177,7 @@ class GrpcTransport:
                     if ping_after:
                         self._open_stream(channel, at_once=True)
                         await self._streams[-1].wait_open(min(2 * ping_after, OPEN_TIMEOUT_S))
-                    with _UNWATCHED if is_patient or self._members is None else self._redialer:
+                    with self._redialer if is_watched else _UNWATCHED:
                         if self._streams and is_multiplexed(method):
                             result = await self._streams[-1].call(
                                 method, data, deadline - now(), metadata
@@ -198,6 +201,7 @@ class GrpcTransport:
                         ) from error
                     if not (is_renewed and isinstance(converted, Unauthenticated | Unavailable)):
                         raise converted from error
+        self._redialer.record_response(now())
         try:
             return response_type.FromString(result[0]), result[1]
         except DecodeError as error:

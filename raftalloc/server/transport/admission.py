@@ -50,15 +50,18 @@ class _Lane:
 
     def __init__(self) -> None:
         self.principals: dict[Waker, str] = {}
+        self.arrivals: OrderedDict[Waker, float] = OrderedDict()
         self._turns: OrderedDict[str, OrderedDict[Waker, bool]] = OrderedDict()
 
-    def add(self, waker: Waker, principal: str, has_task: bool) -> None:
+    def add(self, waker: Waker, principal: str, has_task: bool, now: float) -> None:
         self.principals[waker] = principal
+        self.arrivals[waker] = now
         self._turns.setdefault(principal, OrderedDict())[waker] = has_task
 
     def discard(self, waker: Waker) -> None:
         principal = self.principals.pop(waker, None)
         if principal is not None:
+            del self.arrivals[waker]
             del self._turns[principal][waker]
             if not self._turns[principal]:
                 del self._turns[principal]
@@ -68,6 +71,7 @@ class _Lane:
         principal, calls = self._turns.popitem(last=False)
         waker, has_task = calls.popitem(last=False)
         del self.principals[waker]
+        del self.arrivals[waker]
         if calls:
             self._turns[principal] = calls
         return waker, has_task
@@ -94,7 +98,7 @@ class Admission:
         if not any(self._waiting.values()) and self._load < BURST_WINDOWS * self._window():
             self._activate(waker, has_task)
             return True
-        self._lanes[rank].add(waker, principal, has_task)
+        self._lanes[rank].add(waker, principal, has_task, self._clock.monotonic())
         if not self._has_timer:
             self._start_timer()
         return False
@@ -128,15 +132,16 @@ class Admission:
             async with asyncio.timeout(None if rank == ESSENTIAL else seconds):
                 await turn
         except TimeoutError:
-            raise self.shed(rank, seconds) from None
+            raise self.shed(turn, rank, seconds) from None
 
     def wait_limit(self, timeout_seconds: float) -> float:
         """Return how long new work may wait before it is shed."""
         return timeout_seconds * WAIT_SHARE
 
-    def shed(self, rank: int, seconds: float) -> Overloaded:
+    def shed(self, waker: Waker, rank: int, seconds: float) -> Overloaded:
         """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
+        self._lanes[rank].discard(waker)
         delay = self._retry_after(rank)
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
@@ -145,10 +150,11 @@ class Admission:
         )
 
     def _retry_after(self, rank: int) -> float:
-        """Estimate the time to serve the calls that now wait at this rank or above."""
-        backlog = sum(len(calls) for each, calls in self._waiting.items() if each >= rank)
-        windows = backlog / max(self._window(), 1)
-        return max(windows * WINDOW_SECONDS, RETRY_AFTER_MS_MIN / 1000)
+        """Return the queueing delay: the age of the oldest call that waits at this rank or above."""
+        now = self._clock.monotonic()
+        lanes = [lane for each, lane in self._lanes.items() if each >= rank]
+        oldest = min(next(iter(lane.arrivals.values()), now) for lane in lanes)
+        return max(now - oldest, RETRY_AFTER_MS_MIN / 1000)
 
     def _window(self) -> float:
         window = max(self._cost.commands_within(WINDOW_SECONDS), ACTIVE_MIN)

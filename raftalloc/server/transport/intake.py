@@ -121,7 +121,7 @@ class Intake:
         try:
             yield None
         except TimeoutError:
-            raise self._admission.shed(rank, wait_seconds) from None
+            raise self._admission.shed(ticket, rank, wait_seconds) from None
         ticket.extra_seconds = seconds - wait_seconds
 
     async def run(

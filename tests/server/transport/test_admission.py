@@ -106,7 +106,7 @@ def test_new_work_is_shed_before_its_timeout_but_a_release_waits(run):
             high = await calls.start("high", HIGH, timeout=0.05)
             with pytest.raises(Overloaded) as error:
                 await high
-            assert error.value.retry_after == SHORTEST_DELAY
+            assert error.value.retry_after >= SHORTEST_DELAY
             assert calls.shed == ["HIGH"]
             assert not release.done()
             assert not calls.admission._waiting[HIGH]
@@ -217,7 +217,7 @@ def retry_delays(*shed_times):
     limit = Admission(clock, CommandCost(), on_shed=lambda _: None)
     delays = []
     for clock.now in shed_times:
-        delays.append(limit.shed(LOW, 1).retry_after)
+        delays.append(limit.shed(None, LOW, 1).retry_after)
     return delays
 
 
@@ -229,15 +229,17 @@ def test_isolated_shed_calls_keep_a_short_retry_delay(interval):
 @pytest.mark.usefixtures("_no_burst")
 def test_retry_delay_follows_the_backlog_of_its_rank_and_above(run):
     async def scenario():
-        limit = Admission(SteppedClock(), CommandCost(), on_shed=lambda _: None)
-        wakers = [asyncio.Future() for _ in range(21 * ACTIVE_MAX)]
+        clock = SteppedClock()
+        limit = Admission(clock, CommandCost(), on_shed=lambda _: None)
+        wakers = [asyncio.Future() for _ in range(2 * ACTIVE_MAX)]
         for waker in wakers:
             limit.enter(waker, MEDIUM, "team")
-        assert limit.shed(LOW, 1).retry_after == pytest.approx(20 * WINDOW_SECONDS)
-        assert limit.shed(HIGH, 1).retry_after == SHORTEST_DELAY
+        clock.now += 3
+        assert limit.shed(None, LOW, 1).retry_after == pytest.approx(3)
+        assert limit.shed(None, HIGH, 1).retry_after == SHORTEST_DELAY
         for waker in wakers:
             limit.leave(waker, MEDIUM)
-        assert limit.shed(LOW, 1).retry_after == SHORTEST_DELAY
+        assert limit.shed(None, LOW, 1).retry_after == SHORTEST_DELAY
 
     run(scenario())
 
