@@ -1,19 +1,24 @@
-"""The light load generator sends what the real client sends."""
+"""The light load generators send what the real client sends."""
 
 import asyncio
+import json
 from collections import defaultdict
 from itertools import pairwise
 
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.agent.machine import Machine
 from raftalloc.agent.node import NodeAgent
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import DELAY
 from raftalloc.client.rpc.transport import GrpcTransport
 from tools.bench.agents import light, steady, workload
+from tools.bench.busy import agents as busy
+from tools.bench.busy.workload import SPEED_UP, Task
 from tools.support.waiting import until
 
 VARYING = {
@@ -97,3 +102,52 @@ def test_light_agents_send_the_same_requests_as_real_ones(run, tmp_path, monkeyp
     for rpc in ("Follow", "Heartbeat", "Renew"):
         assert ours[rpc][0] == real[rpc][0]
     assert len(ours["Follow"]) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_busy_agents_make_the_calls_of_a_manager_that_waits_and_holds(run, tmp_path, monkeypatch):
+    lease_s = 6
+    hold_s = lease_s / 2
+    request = AllocateRequest(
+        agent_id="a", resources={"cpu": 1_000}, priority="PRIORITY_MEDIUM", wait_ms=60_000
+    )
+    task = Task(request, run_ms=hold_s * 1000 * SPEED_UP)
+    monkeypatch.setattr(busy.workload, "draw_task", lambda *_: task)
+    monkeypatch.setattr(busy, "LEASE_SECONDS", lease_s)
+    monkeypatch.setattr(busy, "START", busy.Start())
+    monkeypatch.setattr("raftalloc.client.handles.long_waits.REPORT_DELAY_S", 0)
+    ours = record(monkeypatch, busy.Agent, "_call")
+    real = record(monkeypatch, GrpcTransport, "unary")
+
+    async def wait_and_hold(manager):
+        async with manager.acquire(cpu=1, agent_id="b", wait=60, lease_ttl=lease_s):
+            await asyncio.sleep(hold_s)
+
+    async def scenario():
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as cluster:
+            cluster.start()
+            await cluster.wait_leader()
+            target = json.dumps([cluster.config.path, cluster.endpoints[0]])
+            async with (
+                ResourceManager(config_path=cluster.config.path) as manager,
+                asyncio.TaskGroup() as group,
+            ):
+                await manager.register_node("box", {"cpu": 2})
+                blocker = await manager.allocate_resources(
+                    ResourceRequest(agent_id="c", resources={"cpu": 2})
+                )
+                real.clear()
+                busy.START.begin(0)
+                agent = group.create_task(busy.run("queued", target, "a", workload.Tally()))
+                program = group.create_task(wait_and_hold(manager))
+                await until(lambda: ours["RenewWait"] and real["RenewWait"])
+                await blocker.release()
+                await program
+                await until(lambda: ours["Release"])
+                agent.cancel()
+                assert set(ours) == set(real)
+
+    run(scenario())
+    for rpc in ("Allocate", "WaitForGrant", "RenewWait", "Renew", "Release"):
+        assert ours[rpc][0].keys() == real[rpc][0].keys(), rpc

@@ -81,6 +81,23 @@ def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
 
 
 @pytest.mark.cluster
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("case", "stage"),
+    [
+        ("queue", "queue"),
+        ("fan_out", "fan_out_2000"),
+        ("surge", "surge_1000"),
+        ("maintenance", "restart_away"),
+    ],
+)
+def test_real_managers_get_their_grants_without_errors(run_bench, case, stage):
+    figures = run_bench("busy", "--case", case)["busy"]
+    assert figures[f"{stage}_grants"]["median"] > 0
+    assert figures[f"{stage}_errors"]["median"] == 0
+
+
+@pytest.mark.cluster
 @pytest.mark.long
 def test_aged_benchmark_compares_the_end_of_a_run_with_its_first_third(run_bench):
     report = run_bench("aged")

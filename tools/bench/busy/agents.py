@@ -1,7 +1,7 @@
 """An agent of the busy workload, with its own TLS connection: request, wait, hold, release, repeat.
 
 It sends the Python manager's calls on the client's own stream, but without the manager's threads and
-handles, since thousands of those need more CPU than the replica.
+handles, since thousands of those need more CPU than the replica. A test compares the two.
 
 In the mode `queued`, an agent submits its next task before it releases the last. The fleet then stays
 full and the queue keeps its depth, however slow the replica is. Its calls do not time out, so that
@@ -16,7 +16,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from contextlib import suppress
+from collections.abc import Coroutine
+from contextlib import closing, suppress
 from functools import cache
 from itertools import count
 from random import Random  # noqa: TID251 - seeded
@@ -80,6 +81,7 @@ class Agent:
         self._follow: asyncio.Task[Any] | None = None
         self._follow_id = 0
         self._due = 0.0
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     async def work(self, tally: Tally) -> None:
         """Run tasks until cancelled."""
@@ -107,7 +109,7 @@ class Agent:
                 response = await self._allocate(task.request, tally)
                 continue
             tally.calls += 1
-            renewals = asyncio.create_task(self._renew("Renew", build_renew_request(held)))
+            renewals = self._spawn(self._renew("Renew", build_renew_request(held)))
             await START.event.wait()
             await self._hold(held, task.run_ms / 1000 / workload.SPEED_UP, is_followed=is_followed)
             task = next(tasks)
@@ -117,6 +119,17 @@ class Agent:
             await self._release(held, tally)
             if not self._keeps_queue_full:
                 response = await self._allocate(task.request, tally)
+
+    def close(self) -> None:
+        """Cancel the background calls."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _spawn(self, call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.create_task(call)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.remove)
+        return task
 
     async def _call(
         self,
@@ -197,7 +210,7 @@ class Agent:
         if self._has_rules_4:
             poll.session = self._session
         renewal = allocator_pb2.RenewWaitRequest(request_id=request_id, agent_id=agent_id)
-        renewals = asyncio.create_task(self._renew("RenewWait", renewal))
+        renewals = self._spawn(self._renew("RenewWait", renewal))
         granted = await self._call(
             "Notices/WaitForGrant",
             poll,
@@ -230,7 +243,7 @@ class Agent:
             sessions=[self._session],
             follow_id=self._follow_id,
         )
-        self._follow = asyncio.create_task(
+        self._follow = self._spawn(
             self._call(
                 "Notices/Follow", follow, notices_pb2.FollowResponse, seconds=_LONG_POLL_SECONDS
             )
@@ -248,7 +261,8 @@ async def run(mode: str, target: str, name: str, tally: Tally) -> None:
     channels = SecureChannels(leader, config.tls_files("client"), CONNECTION_OPTIONS)
     try:
         stream = await _open_stream(channels)
-        await Agent(stream, name, keeps_queue_full=mode == "queued").work(tally)
+        with closing(Agent(stream, name, keeps_queue_full=mode == "queued")) as agent:
+            await agent.work(tally)
     finally:
         await channels.close()
 

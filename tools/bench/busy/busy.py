@@ -4,7 +4,7 @@
 of the nodes and agents, which saturates nothing, so it omits the release and the ratios.
 `--case` selects from these loads of real managers, on which the release runs its own client:
 
-    queue           2,000 compete for 120 nodes: paced at the release's peak rate, and then saturated
+    queue           1,000 compete for 60 nodes: paced at the release's peak rate, and then saturated
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
     maintenance     500 keep a deep queue through rolling restarts, crashes and slow disks
@@ -149,7 +149,8 @@ async def _measure_managers(
     if case == "queue":
         peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")
         rate = 0 if is_baseline else peak or QUICK_RATE
-        load = replace(LOADS["deep"].divided_by(divisor), rate=rate)
+        # More managers would saturate their own core before the replica's.
+        load = replace(LOADS["deep"].divided_by(2 * divisor), rate=rate)
         seconds = LOAD_SECONDS / (5 if context.quick else 1)
         return await loads.measure_queue(directory, tree, load, seconds)
     measure_size = loads.measure_surge if case == "surge" else loads.measure_fan_out
