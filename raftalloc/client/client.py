@@ -18,7 +18,7 @@ from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
 from raftalloc.client.rpc.outages import KnownCluster, Outages
 from raftalloc.client.rpc.refresh import MemberRefresher
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller, check_timeout, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.tokens import resolve_token
 from raftalloc.client.rpc.traced import traced
@@ -142,7 +142,9 @@ class Client:
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
-            router, self._first_contact = _build_router(addresses, files, resolve_token(token))
+            router, self._first_contact = _build_router(
+                addresses, files, resolve_token(token), check_timeout(timeout)
+            )
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
         self._caller = caller
@@ -244,7 +246,7 @@ async def check_reachable(client: Client) -> None:
 
 
 def _build_router(
-    addresses: Sequence[str], tls: TlsFiles | None, token: str
+    addresses: Sequence[str], tls: TlsFiles | None, token: str, timeout: float
 ) -> tuple[Router, FirstContact]:
     transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
     members = shared_members(tuple(addresses), tls)
@@ -266,7 +268,7 @@ def _build_router(
             addresses, connect, loop_time, follows_hints=False, outages=Outages(members, loop_time)
         )
         return router, FirstContact(router, check_health, loop_time)
-    probe = LivenessProbe(connect, loop_time)
+    probe = LivenessProbe(connect, loop_time, timeout)
     router = Router(
         addresses,
         probe.connect,

@@ -19,6 +19,7 @@ they are connecting or the replica is slow.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
@@ -27,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from raftalloc.api.v1 import admin_pb2
+from raftalloc.client.rpc.local_health import is_late
 from raftalloc.client.rpc.status import DELAY
 from raftalloc.errors import OutcomeUnknown, RaftallocError
 from raftalloc.tracing.switch import leave_trace
@@ -46,7 +48,7 @@ PROBE_AFTER_S: Final = 0.15
 PATIENT_PROBE_AFTER_S: Final = 0.75
 """Just over the longest such failover."""
 FIRST_PROBE_AFTER_S: Final = 3.0
-"""The same before a replica's first response, and at most: new clients queue for their handshakes."""
+"""The same before a replica's first response, since new clients queue for their handshakes."""
 SLOW_RESPONSE_FACTOR: Final = 8
 PATIENT_PROBE_TIMEOUT_S: Final = 2.0
 PATIENT_INTERVAL_FRACTION: Final = 1.0
@@ -69,8 +71,14 @@ _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 class LivenessProbe:
     """Creates transports and monitors their calls. Bound to one event loop."""
 
-    def __init__(self, connect: Callable[[str], Transport], now: Callable[[], float]) -> None:
-        """Take a factory for the underlying transports and a monotonic clock in seconds."""
+    def __init__(
+        self,
+        connect: Callable[[str], Transport],
+        now: Callable[[], float],
+        timeout: float = math.inf,
+    ) -> None:
+        """Take a factory for the underlying transports, a monotonic clock and the client's timeout."""
+        self._first_probe_after_s = min(FIRST_PROBE_AFTER_S, timeout / 3)
         self._connect = connect
         self._now = now
         self._router: Router | None = None
@@ -115,14 +123,16 @@ class LivenessProbe:
         try:
             async with asyncio.timeout(None) as scope:
                 waits[scope] = self._now()
-                self._schedule_check()
+                self._schedule_check(
+                    CHECK_INTERVAL_S if is_eager else min(PATIENT_PROBE_AFTER_S, STREAM_IDLE_S)
+                )
                 try:
                     response = await start()
-                    if calls is self._patient and not (is_stream or is_background):
+                    if not (is_eager or is_stream or is_background):
                         earlier_s = self._response_s.get(address, 0.0)
                         self._response_s[address] = max(self._now() - waits[scope], earlier_s / 2)
                     elif not is_stream:
-                        self._response_s[address] = 0.0
+                        self._response_s[address] = self._response_s.get(address, 0.0) / 2
                     return response
                 finally:
                     del waits[scope]
@@ -161,12 +171,17 @@ class LivenessProbe:
         times.append(self._now())
         return len(times) == BUSY_CALLS and times[-1] - times[0] < BUSY_WINDOW_S
 
-    def _schedule_check(self, delay_s: float = CHECK_INTERVAL_S) -> None:
-        if self._timer is None and not self._closed:
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._check_stalled)
+    def _schedule_check(self, delay_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if self._closed or (self._timer and self._timer.when() <= loop.time() + delay_s):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = loop.call_later(delay_s, self._check_stalled)
 
     def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call or stream has stalled."""
+        is_starved = self._timer is not None and is_late(self._timer)
         self._timer = None
         now = self._now()
         due_times = []
@@ -180,22 +195,26 @@ class LivenessProbe:
                     continue
                 since = max(next(iter(waits.values())), self._last_response_at.get(address, 0.0))
                 due_at = max(since + limit_s, self._next_probe_at.get(address, 0.0))
-                if by_address is self._patient:
-                    usual_s = self._response_s.get(address, FIRST_PROBE_AFTER_S)
-                    due_at = max(
-                        due_at, since + min(SLOW_RESPONSE_FACTOR * usual_s, FIRST_PROBE_AFTER_S)
-                    )
+                is_patient = by_address is self._patient
+                if is_patient:
+                    due_at = max(due_at, since + self._normal_silence_s(address))
                 if now >= due_at:
-                    probe(address)
+                    if not (is_patient and is_starved):
+                        probe(address)
                     interval_s = min(PROBE_INTERVAL_FRACTION * (now - since), PROBE_INTERVAL_S_MAX)
-                    if by_address is self._patient and not self._in_flight.get(address):
+                    if is_patient and not self._in_flight.get(address):
                         interval_s = min(
                             PATIENT_INTERVAL_FRACTION * (now - since), PATIENT_INTERVAL_S_MAX
                         )
                     due_at = self._next_probe_at[address] = now + interval_s
                 due_times.append(due_at)
         if due_times:
-            self._schedule_check(min(min(due_times) - now, CHECK_INTERVAL_S))
+            self._schedule_check(min(due_times) - now)
+
+    def _normal_silence_s(self, address: str) -> float:
+        """A replica that has been slow may stay silent until the attempt times out."""
+        usual_s = self._response_s.get(address)
+        return self._first_probe_after_s if usual_s is None else SLOW_RESPONSE_FACTOR * usual_s
 
     def _probe_stream(self, silent: str) -> None:
         assert self._router is not None

@@ -10,6 +10,8 @@ from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.rpc.local_health import is_late
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -19,7 +21,7 @@ TIMEOUT_S_MIN: Final = 0.7
 """With the above, a dead connection is noticed within 10 s or 2 s."""
 TIMEOUT_S_MAX: Final = 5.0
 _STEPS: Final = 7
-"""The timeout runs in steps, so that a pause of this process uses up only one of them."""
+"""The timeout runs in steps, and starts again if this process is late for one."""
 
 
 class Pinger:
@@ -67,6 +69,8 @@ class Pinger:
 
     def _check(self) -> None:
         if self._timer is not None:
+            if is_late(self._timer):
+                self._steps = min(self._steps, 1)
             self._timer.cancel()
         delay = self._received_at + min(self._intervals) - self._loop.time()
         if self._steps == _STEPS:

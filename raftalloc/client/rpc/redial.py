@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 
 from raftalloc.client.rpc.jitter import jitter
+from raftalloc.client.rpc.local_health import is_late
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -94,8 +95,11 @@ class Redialer:
             self._timer = asyncio.get_running_loop().call_later(CHECK_AFTER_S, self._on_timer)
 
     def _on_timer(self) -> None:
+        timer = self._timer
         self._timer = None
-        if self._has_refusal or (self._waiting and not self._has_response):
+        if timer is not None and is_late(timer) and not self._may_be_balanced():
+            self._has_refusal = False
+        elif self._has_refusal or (self._waiting and not self._has_response):
             self._has_refusal = self._has_response = False
             self._task = asyncio.create_task(self._check(), name="redial")
             self._task.add_done_callback(self._on_checked)

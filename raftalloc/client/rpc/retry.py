@@ -79,9 +79,11 @@ Request = TypeVar("Request", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
-OUTAGE_BACKOFF_FRACTION: Final = 0.1
+FAILOVER_S: Final = 0.75
+"""Only the time beyond this counts as an outage."""
+OUTAGE_BACKOFF_FRACTION: Final = 0.5
 """The backoff can grow to this fraction of the outage so far, and of the time that the call has left."""
-OUTAGE_BACKOFF_S_MAX: Final = 1.0
+OUTAGE_BACKOFF_S_MAX: Final = 2.0
 OVERLOAD_BACKOFF_S_MAX: Final = 2.0
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
@@ -453,7 +455,7 @@ class Caller:
 
     async def backoff(self, count: int, deadline: float = float("inf")) -> None:
         """Sleep before retry number `count` (zero-based), with exponential backoff and jitter."""
-        horizon_s = min(self.outages.duration_s, deadline - loop_time())
+        horizon_s = min(self.outages.duration_s - FAILOVER_S, deadline - loop_time())
         longest_s = min(OUTAGE_BACKOFF_FRACTION * horizon_s, OUTAGE_BACKOFF_S_MAX)
         delay_s = max(
             min(BACKOFF_S * (1 << min(count, 10)), BACKOFF_S_MAX), longest_s if count else 0
