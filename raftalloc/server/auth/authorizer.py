@@ -80,7 +80,7 @@ class Authorizer:
             return
         limits = self._engine.state.access.principal_limits(call.principal)
         if limits.calls_per_second:
-            self._call_limits.admit(rpc, request, call, limits.calls_per_second)
+            self._call_limits.admit(self._engine.state, rpc, request, call, limits.calls_per_second)
 
     def authorize(self, rpc: Rpc, call: Call) -> None:
         state = self._engine.state

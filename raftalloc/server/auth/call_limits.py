@@ -9,6 +9,7 @@ from raftalloc.core.model import access
 from raftalloc.errors import Overloaded
 
 if TYPE_CHECKING:
+    from raftalloc.core.state.root import State
     from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Call, Rpc
 
@@ -43,9 +44,9 @@ class CallLimits:
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
         """The level and time of each bucket, least recently used first."""
 
-    def admit(self, rpc: Rpc, request: Any, call: Call, rate: int) -> None:
+    def admit(self, state: State, rpc: Rpc, request: Any, call: Call, rate: int) -> None:
         """Count a call. Over the limit, raise Overloaded or set `call.new_work_refusal`."""
-        if _is_exempt(rpc, request):
+        if _is_exempt(state, rpc, request):
             return
         if not (rpc.name == _APPLY and request.agents):
             self.take(call.principal, rate)
@@ -78,11 +79,19 @@ class CallLimits:
             del self._buckets[principal]
 
 
-def _is_exempt(rpc: Rpc, request: Any) -> bool:
+def _is_exempt(state: State, rpc: Rpc, request: Any) -> bool:
     if rpc.name == _APPLY:
         return not request.forms
+    if rpc.supports_history and (request.at_index or request.at_time_ms):
+        return False
+    if (
+        rpc.name == "Allocator/Get"
+    ):  # A holder follows a migration in this way. Polling a wait counts.
+        return state.queue.requests.keys().isdisjoint(request.ids or [request.id])
+    if rpc.name == "Fleet/ListNodes":  # A holder reads its node's cards and variables.
+        return bool(request.node_id)
     if rpc.name == "Allocator/List":  # A waiting array finds the members to renew in this way.
-        return bool(request.request_id) and not (request.at_index or request.at_time_ms)
+        return bool(request.request_id)
     # An administrator must stay able to lift a limit, and a health check to run.
     is_vital = rpc.always_available or rpc.permission == access.MANAGE_ACCESS
     return is_vital or rpc.name in UPKEEP_METHODS

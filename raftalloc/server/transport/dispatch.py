@@ -82,6 +82,7 @@ _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 LOOKUP_METHODS: Final = frozenset(
     {
         "Access/CanI",
+        "Access/ListAccess",  # An administrator needs it to stop a flood.
         "Access/WhoAmI",
         "Allocator/Get",
         "Analytics/GetPrices",

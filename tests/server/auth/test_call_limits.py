@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftalloc.api.v1 import access_pb2, allocator_pb2, notices_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, fleet_pb2, notices_pb2
 from raftalloc.client.batching.columns import pack
 from raftalloc.client.client import Client
 from raftalloc.client.handles.cleanup import build_release_request
@@ -64,6 +64,27 @@ def test_upkeep_passes_an_exhausted_limit():
         for each in team.held:
             await client.allocator.release(build_release_request(each))
         assert not (await harness.admin.allocator.list()).allocations
+
+    run(scenario)
+
+
+def test_holder_can_follow_a_migration_but_not_poll():
+    async def scenario(harness):
+        team = await exhaust_limit(harness)
+        await harness.add_node("new", cpu=1_000)
+        old_id = team.held[0].id
+        await harness.admin.allocator.migrate(allocator_pb2.MigrateRequest(allocation_id=old_id))
+        old = await call_rpc(team.transport, "Allocator/Get", allocator_pb2.GetRequest(id=old_id))
+        (new,) = await team.client.allocator.get_many([old.allocation.replacement_id])
+        node = fleet_pb2.ListNodesRequest(node_id=new.node_id)
+        assert (await call_rpc(team.transport, "Fleet/ListNodes", node)).nodes[0].node_id == "new"
+        for method, message in (
+            ("Allocator/Get", allocator_pb2.GetRequest(id=team.request_id)),
+            ("Fleet/ListNodes", fleet_pb2.ListNodesRequest()),
+            ("Fleet/ListNodes", fleet_pb2.ListNodesRequest(node_id="new", at_index=1)),
+        ):
+            with pytest.raises(Overloaded):
+                await call_rpc(team.transport, method, message)
 
     run(scenario)
 

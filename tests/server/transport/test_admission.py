@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
-from raftalloc.api.v1 import allocator_pb2, notices_pb2, usage_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, notices_pb2, usage_pb2
 from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.keepalive import build_renew_request
@@ -302,6 +302,7 @@ def test_urgent_calls_pass_a_full_window(run, monkeypatch):
             await call("Allocator/Renew", build_renew_request(held))
             await call("Allocator/OpenSession", allocator_pb2.OpenSessionRequest())
             await call("Notices/WaitForGrant", notices_pb2.WaitForGrantRequest(request_id=held.id))
+            await call("Access/ListAccess", access_pb2.ListAccessRequest())
             await call("Usage/Utilization", usage_pb2.UtilizationRequest())
             await call("Allocator/List", allocator_pb2.ListRequest(request_id=held.id))
             assert not release.done()
