@@ -161,6 +161,8 @@ def test_replicas_agree_on_history_and_what_if_matches_reality(tmp_path, run, fr
                 await call_rpc(follower, "Allocator/Allocate", step.allocate)
                 for _ in predicted.outcomes
             ]
+            assert actual[1].rejected.holders.agents
+            actual[1].rejected.ClearField("holders")  # A simulation names none.
             for outcome, response in zip(predicted.outcomes, actual, strict=True):
                 assert outcome.allocated.WhichOneof("outcome") == response.WhichOneof("outcome")
                 assert outcome.allocated.rejected == response.rejected

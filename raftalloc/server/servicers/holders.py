@@ -19,7 +19,13 @@ from raftalloc.core.model.access import VIEW
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.rejections import QUOTA_EXCEEDED
-from raftalloc.core.query.holders import Shortage, find_shortage, largest_holders, scan_cost
+from raftalloc.core.query.holders import (
+    HOLDERS_MAX,
+    Shortage,
+    find_shortage,
+    largest_holders,
+    scan_cost,
+)
 from raftalloc.core.state.allocations.indexes import decode_labels
 
 if TYPE_CHECKING:
@@ -47,6 +53,14 @@ class _Result(NamedTuple):
     holders: types_pb2.Holders
     log_index: int
     at_ms: int
+    extra_agent: str
+    """The requester of the scan, if it is listed only for that reason."""
+
+    def for_requester(self, requester: str) -> types_pb2.Holders:
+        if self.extra_agent in ("", requester):
+            return self.holders
+        agents = [each for each in self.holders.agents if each.agent_id != self.extra_agent]
+        return types_pb2.Holders(kind=self.holders.kind, agents=agents, stale=self.holders.stale)
 
 
 class HolderFinder:
@@ -99,18 +113,21 @@ class HolderFinder:
         key = shortage, scope, call.principal if view else ""
         last = self._results.get(key)
         if last is not None and last.log_index == state.index:
-            return last.holders
+            return last.for_requester(requester)
         is_recent = last is not None and state.now_ms - last.at_ms < RECENT_MS
         if self._take_credit(state, reserve=CREDIT_MAX // 2 if is_recent else 0):
-            result = _Result(_scan(state, shortage, requester, view), state.index, state.now_ms)
+            found = _scan(state, shortage, requester, view)
+            extra_agent = requester if len(found.agents) > HOLDERS_MAX else ""
+            result = _Result(found, state.index, state.now_ms, extra_agent)
         elif last is not None:
-            result = _Result(_still_held(state, last.holders, view), state.index, last.at_ms)
+            found = _still_held(state, last.holders, view)
+            result = last._replace(holders=found, log_index=state.index)
         else:
             return types_pb2.Holders(kind=shortage.kind, stale=True)
         self._results[key] = result
         if len(self._results) > RESULTS_MAX:
             self._results.popitem(last=False)
-        return result.holders
+        return result.for_requester(requester)
 
     def _take_credit(self, state: State, reserve: int) -> bool:
         earned = max(state.now_ms - self._credited_ms, 0) * CREDIT_PER_MS

@@ -37,6 +37,18 @@ def test_largest_totals_come_first_and_the_requester_last():
     run(scenario)
 
 
+def test_shared_result_omits_an_earlier_requester():
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        for agent, cpu in (("a", 4), ("b", 3), ("c", 2), ("first", 1)):
+            await hold(risk, "risk", agent, cpu)
+        batch = [request("risk", 32_000, agent_id=each) for each in ("first", "second")]
+        _, second = await risk.allocator.allocate_many(batch)
+        assert amounts(second.rejected.holders) == [("a", 4), ("b", 3), ("c", 2)]
+
+    run(scenario)
+
+
 def test_exceeded_quota_names_only_the_holders_in_its_subtree():
     async def scenario(harness):
         await two_tenants(harness)

@@ -51,11 +51,16 @@ async def what_if(transport: LocalTransport, *steps: Any, **fields: Any) -> Any:
 
 
 def without_times(message: Any) -> Any:
-    """Copy an AllocateResponse without its times and indexes, which differ in the live call."""
+    """Copy an AllocateResponse without its times, indexes and holders, which differ in the live call."""
     stripped = type(message)()
     stripped.CopyFrom(message)
     stripped.index = 0
-    stripped.queued.deadline_ms = 0
+    # Writing to another member of the oneof would erase the outcome.
+    if stripped.HasField("queued"):
+        stripped.queued.deadline_ms = 0
+        stripped.queued.why.ClearField("holders")
+    if stripped.HasField("rejected"):
+        stripped.rejected.ClearField("holders")
     for each in stripped.granted.allocations:
         each.granted_ms = each.expires_ms = each.ends_ms = each.index = 0
     return stripped
