@@ -210,7 +210,11 @@ class SelfWaitGuard:
             question = quotas_pb2.GetQuotaUsageRequest(agent_type=found.allocation.agent_type)
             held = [each for each in held if each.agent_type == question.agent_type]
             totals = (await client.quotas.get_quota_usage(question)).quota.kinds
-            used = {each.kind: each.used for each in totals}
+            used = {
+                each.kind: each.used
+                for each in totals
+                if not _waits_for_sibling(why, each.kind, each.used)
+            }
         else:
             used = {each.kind: each.used for each in (await client.usage.utilization()).kinds}
         return {
@@ -237,6 +241,14 @@ class SelfWaitGuard:
             and set(allocation._client.endpoints) == set(self._session.client.endpoints)
             and not _kinds(allocation).isdisjoint(self._request.resources)
         )
+
+
+def _waits_for_sibling(why: Refusal, kind: str, own: int) -> bool:
+    """Return whether the exceeded quota is an ancestor that has room once its other users release."""
+    asked, used, limit = (
+        why.numbers.get(f"{name}.{kind}", 0) for name in ("asked", "used", "limit")
+    )
+    return own < used and own + asked <= limit
 
 
 async def is_available(session: Session, request: allocator_pb2.AllocateRequest) -> bool:

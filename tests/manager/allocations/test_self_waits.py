@@ -204,6 +204,30 @@ def test_entry_that_would_deadlock_its_loop_names_the_async_form(run, manager, c
     assert all("asynccontextmanager" in error.remedy for error in results[2:])
 
 
+@pytest.mark.parametrize("shortage", ["capacity", "parent quota"])
+def test_entry_waits_for_the_holder_of_another_quota(run, manager, shortage):
+    manager.set_quota("org", {"cpu": 2} if shortage == "parent quota" else {})
+    for name in ("lab", "rival"):
+        manager.set_quota(name, {}, parent="org")
+    cores = 32 if shortage == "capacity" else 1
+    manager.acquire(cpu=cores, agent_id="other", agent_type="rival")
+
+    @manager.requires(cpu=cores, agent_id=AGENT, agent_type="lab", wait=0.3)
+    @contextmanager
+    def block():
+        yield
+
+    async def use():
+        with block():
+            await asyncio.sleep(0)
+
+    async def scenario():
+        return await asyncio.gather(use(), use(), return_exceptions=True)
+
+    _, error = run(scenario())
+    assert error.field != "requires"
+
+
 def test_streams_are_open_one_at_a_time(run, waiting):
     opened = []
 
