@@ -15,7 +15,7 @@ from raftalloc.core.codec.entries import decode_block
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import Origin
-from raftalloc.core.model.events import AWAITING_NODE, Preempting
+from raftalloc.core.model.events import AWAITING_NODE, Granted, Preempting
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import (
     NODE,
@@ -250,7 +250,7 @@ def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
         agent_id=request.agent_id,
         node_id=getattr(event, "node_id", ""),
         runner_up_node_id=record.runner_up,
-        resources=dict(request.demand),
+        resources=dict(event.demand if isinstance(event, Granted) else request.demand),
         waited_ms=getattr(event, "waited_ms", 0),
         preemptor_id=max(0, getattr(event, "preemptor", 0)),
         reservation_id=request.reservation_id,

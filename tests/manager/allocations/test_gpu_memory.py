@@ -210,6 +210,14 @@ def test_columnar_and_stream_calls_take_a_size(mixed):
     assert [each.granted.allocations[0].resources["gpu"] for each in responses] == [250, 250]
 
 
+@pytest.mark.slow
+def test_past_decision_reports_the_granted_share(mixed):
+    _, second = (mixed.acquire(gpu="8Gi", agent_id="a") for _ in range(2))
+    question = allocator_pb2.ExplainRequest(request_id=second.id)
+    answer = mixed.run(mixed.asynchronous.client.allocator.explain(question))
+    assert answer.decision.resources["gpu"] == 500
+
+
 def test_apply_batch_reports_the_granted_share(mixed):
     form = allocator_pb2.AllocateRequest(agent_id="a", gpu_memory_mib=2048)
     batch = allocator_pb2.ApplyRequest(forms=[form], form=[1] * 12)
