@@ -211,7 +211,7 @@ class AllocationMixin(ManagerBase):
     ) -> Allocation:
         connection = self._connect()
         session = connection.background
-        deadline = WaitDeadline.of(session.client, message, connection.thread.loop.time)
+        deadline = WaitDeadline.of(session.client, message, now=connection.thread.loop.time)
         is_pinned = options.get("local") and needs_node(message)
         if is_pinned and not await session.call(
             deadline.read(lambda: uses_node(session.client, message))

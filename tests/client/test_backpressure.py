@@ -9,8 +9,10 @@ from raftalloc.api.ranks import CRITICAL, ESSENTIAL, LOW, rank_write
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.batching.writes import CRITICAL_IN_FLIGHT_MAX, WriteBatcher
+from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.status import from_row_failure
 from raftalloc.client.rpc.streams import StreamRetry
 from raftalloc.errors import NoLeader, OutcomeUnknown, Overloaded, Unavailable
 from tests.service.support.fakes import run_ready_tasks
@@ -105,6 +107,25 @@ def test_being_shed_does_not_hide_an_earlier_unknown_outcome():
     with pytest.raises(OutcomeUnknown):
         cluster.write()
     assert {each.idempotency.sequence for each in cluster.requests} == {1}
+
+
+@pytest.mark.parametrize(("lost", "expected"), [(0, Overloaded), (1, OutcomeUnknown)])
+def test_a_shed_row_does_not_hide_an_earlier_unknown_outcome(lost, expected):
+    class ShedsSecondRow(Cluster):
+        async def unary(self, method, request, response_type, **_):
+            response, trailing = await super().unary(method, request, response_type)
+            if response_type is pb.ApplyResponse:
+                response.others.add(row=1).failure.error = "Overloaded"
+            return response, trailing
+
+    cluster = ShedsSecondRow(lambda _, attempt: OutcomeUnknown("lost") if attempt <= lost else None)
+    receipts = [Receipt(request=pb.AllocateRequest()) for _ in range(2)]
+    batch = pb.ApplyRequest(form=[1, 1])
+    response = cluster.loop.run(
+        cluster.caller.write("m", batch, pb.ApplyResponse, receipts=receipts)
+    )
+    assert isinstance(from_row_failure(response.others[0].failure, "a"), expected)
+    assert [each.is_unknown for each in receipts] == [False, bool(lost)]
 
 
 @pytest.mark.parametrize("timeout", [2, 10, 60])

@@ -107,7 +107,7 @@ class Session:
         """Submit requests as one batch for the server to order, and return their handles."""
         message = allocator_pb2.AllocateBatchRequest(requests=requests, largest_first=True)
         receipts = [Receipt() for _ in requests]
-        deadline = WaitDeadline(self.client, min(each.wait_ms for each in requests))
+        deadline = WaitDeadline.of(self.client, *requests)
 
         # Sent on first use, when every request is ready to roll itself back if cancelled.
         @cache

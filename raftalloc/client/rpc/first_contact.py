@@ -104,7 +104,12 @@ class FirstContact:
         address = self._router.pick()
         slow_s = SLOW_RESPONSE_S if self._is_connected else SLOW_CONNECT_S
         started_at = self._now()
-        contact = await self._check(address)
+        try:
+            contact = await self._check(address)
+        except asyncio.CancelledError:
+            if not self._slow_checks_s:  # A short timeout must not be spent on one frozen replica.
+                self._router.record_failure(address)
+            raise
         elapsed_s = self._now() - started_at
         self._is_connected = contact is Contact.CONNECTED
         if self._is_connected:

@@ -218,6 +218,9 @@ class Caller:
             try:
                 response = await self._call_with_retries(state, outgoing, response_type)
                 is_settled = True
+                if state.maybe_applied and isinstance(response, allocator_pb2.ApplyResponse):
+                    unknown = _report_shed_rows_as_unknown(response, receipts)
+                    mark_unknown(unknown, sequence_ranges, self.sessions)
                 if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
                     return response
             except _Shed as shed:
@@ -617,6 +620,19 @@ class Caller:
         request = allocator_pb2.OpenSessionRequest()
         response = await self._call_with_retries(state, request, allocator_pb2.OpenSessionResponse)
         return response.session
+
+
+def _report_shed_rows_as_unknown(
+    response: allocator_pb2.ApplyResponse, receipts: Sequence[Receipt | None]
+) -> list[Receipt | None]:
+    """Correct the rows that a retry shed, which an earlier attempt may yet apply. Keep only their receipts."""
+    rows = set()
+    for other in response.others:
+        if other.failure.error == Overloaded.__name__:
+            other.failure.error = OutcomeUnknown.__name__
+            other.failure.message += "; an earlier attempt may have been applied"
+            rows.add(other.row)
+    return [receipt if row in rows else None for row, receipt in enumerate(receipts)]
 
 
 def loop_time() -> float:

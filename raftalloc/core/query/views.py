@@ -119,6 +119,18 @@ def live_rows(
     return rows[np.argsort(ids, kind="stable")[:limit]]
 
 
+def live_rows_by_request(state: State, request_ids: list[int], limit: int) -> dict[int, list[int]]:
+    """Return the first rows of each request in ID order, with one scan of the table."""
+    table = state.allocations.table
+    ids = table.columns["id"]
+    requests = table.columns["request_id"][: table.high_water]
+    rows = np.flatnonzero((requests >= min(request_ids)) & (requests <= max(request_ids)))
+    rows = rows[np.isin(requests[rows], request_ids) & (ids[rows] > 0)]  # Free rows have ID 0.
+    rows = rows[np.argsort(ids[rows], kind="stable")]
+    owners = requests[rows]
+    return {each: rows[owners == each][:limit].tolist() for each in request_ids}
+
+
 def _supplied_by(columns: Mapping[str, Column], supplier: int) -> Mask:
     """Mask the allocations that have a part from a node or provider. None has one from row -1."""
     counts = columns["kind_count"]

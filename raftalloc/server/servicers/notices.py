@@ -18,7 +18,6 @@ from raftalloc.service.watch.changes import ChangeNotifier
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.state.root import State
     from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Call
@@ -95,9 +94,14 @@ class NoticesServicer:
         state = self._engine.state
         view = call.view(state)
         response = notices_pb2.WaitForGrantResponse(pending=not finished, index=state.index)
+        members = _find_members(state, finished, singles)
         described = 0
         for request_id in work.counted(finished, 50):
-            rows = _find_members(state, request_id, view, is_single=request_id in singles)
+            rows = [
+                row
+                for row in work.counted(members[request_id], 3)
+                if view is None or view.sees_id(state.allocations.get(row, "id"))
+            ]
             result = response if request.request_id else response.results.add(request_id=request_id)
             result.allocations.extend(_describe(state, row) for row in rows[: validation.PAGE_MAX])
             result.truncated = len(rows) > validation.PAGE_MAX
@@ -174,20 +178,18 @@ class NoticesServicer:
         return response
 
 
-def _find_members(
-    state: State, request_id: int, view: TenantView | None, *, is_single: bool
-) -> list[int]:
-    """Return the rows of a request's live allocations, up to one more than a page."""
+def _find_members(state: State, request_ids: list[int], singles: set[int]) -> dict[int, list[int]]:
+    """Return the rows of each request's live allocations, up to one more than a page."""
     table = state.allocations
+    members = {}
     # A request for one allocation gives it its own ID, which spares a scan of the table.
-    row = table.row(request_id) if is_single else -1
-    if row >= 0 and not table.get(row, "replacement"):
-        return [row] if view is None or view.sees_id(request_id) else []
-    limit = validation.PAGE_MAX + 1
-    rows = views.live_rows(state, request_id=request_id, limit=limit).tolist()
-    return [
-        row for row in work.counted(rows, 3) if view is None or view.sees_id(table.get(row, "id"))
-    ]
+    for request_id in singles.intersection(request_ids):
+        row = table.row(request_id)
+        if row >= 0 and not table.get(row, "replacement"):
+            members[request_id] = [row]
+    if others := [each for each in request_ids if each not in members]:
+        members |= views.live_rows_by_request(state, others, validation.PAGE_MAX + 1)
+    return members
 
 
 def _describe(state: State, row: int) -> types_pb2.Allocation:

@@ -71,3 +71,13 @@ def test_one_frozen_replica_is_not_a_surge():
 
 def test_unknown_address_that_stays_silent_gets_only_the_timeout():
     assert wait_for_turn([TIMED_OUT] * 3)[0] == 10
+
+
+def test_replica_that_outlasts_a_short_timeout_is_not_tried_next():
+    loop = new_loop()
+    router = Router(["a:1", "b:1"], None, loop.time)
+    try:
+        loop.run(FirstContact(router, lambda _: asyncio.sleep(4), loop.time).connect(2))
+        assert router.pick() == "b:1"
+    finally:
+        loop.close()

@@ -209,6 +209,23 @@ def test_one_call_renews_and_awaits_several_requests(serve):
     serve(scenario)
 
 
+def test_requests_that_started_before_the_call_return_their_own_live_members(serve):
+    async def scenario(served):
+        client = (await served.connect()).client
+        request = allocator_pb2.AllocateRequest(agent_id="a", resources={"cpu": 1000}, count=2)
+        grants = [
+            (await each.allocator.allocate(request)).granted.allocations
+            for each in (client, client, served.admin)
+        ]
+        await client.allocator.release(build_release_request(grants[1][0]))
+        poll = notices_pb2.WaitForGrantRequest(request_ids=[each[0].request_id for each in grants])
+        results = (await client.notices.wait_for_grant(poll)).results
+        found = [[member.id for member in each.allocations] for each in results]
+        assert found == [[grants[0][0].id, grants[0][1].id], [grants[1][1].id], []]
+
+    serve(scenario)
+
+
 @pytest.mark.parametrize(("single", "ids"), [(1, [2]), (0, [0]), (0, range(1, 130))])
 def test_malformed_list_of_requests_is_rejected(serve, single, ids):
     async def scenario(served):

@@ -8,8 +8,10 @@ import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.handles import long_waits
 from raftalloc.client.handles.waiting import joining, polls, renewals
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
+from raftalloc.client.rpc.first_contact import FirstContact
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
@@ -46,7 +48,7 @@ def connection(version, tmp_path_factory):
         with SyncResourceManager(**arguments, timeout=WAIT_TIMEOUT_S) as admin:
             admin.register_node("box", {"cpu": CORES})
             admin.set_quota("team", {})
-            admin.bind_role("alice", "agent", quota="team")
+            admin.bind_role("alice", "agent", quota="team", max_priority="critical")
             token = admin.issue_token("alice").secret
         yield {**arguments, "token": token}
     finally:
@@ -230,5 +232,34 @@ def test_time_spent_joining_counts_against_the_wait(with_managers, network, monk
         network.lost_responses.clear()
         with pytest.raises(Rejected, match="waited"):
             await waiter
+
+    with_managers(scenario)
+
+
+@pytest.mark.parametrize("wait", [0, 0.2])
+def test_messages_name_holders_if_the_server_does(
+    with_managers, version, wait, caplog, monkeypatch
+):
+    monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
+
+    async def scenario(manager, _):
+        await manager.acquire(cpu=CORES, **TEAM)
+        with pytest.raises(Rejected, match="not enough cpu") as caught:
+            await manager.acquire(cpu=1, wait=wait, **TEAM)
+        assert ("holders of cpu" in str(caught.value)) == (version == "current")
+        assert ("not enough cpu" in caplog.text) == bool(wait)
+
+    with_managers(scenario)
+
+
+def test_batch_with_a_critical_request_never_pauses(with_managers, monkeypatch):
+    monkeypatch.delattr(FirstContact, "wait_for_turn")
+
+    async def scenario(_, new):
+        requests = [
+            ResourceRequest(resources={"cpu": 1}, wait=True, priority=priority, **TEAM)
+            for priority in ("low", "critical")
+        ]
+        assert all(await new.allocate_many(requests, largest_first=True))
 
     with_managers(scenario)

@@ -44,11 +44,11 @@ class WaitDeadline:
 
     @classmethod
     def of(
-        cls, client: Client, request: AllocateRequest, now: Callable[[], float] = loop_time
+        cls, client: Client, *requests: AllocateRequest, now: Callable[[], float] = loop_time
     ) -> Self:
-        """Return the deadline of a request. A CRITICAL one never pauses for a surge."""
-        deadline = cls(client, request.wait_ms, now)
-        if request.priority == PRIORITY_CRITICAL:
+        """Return the earliest deadline of the requests. A CRITICAL one never pauses for a surge."""
+        deadline = cls(client, min(each.wait_ms for each in requests), now)
+        if any(each.priority == PRIORITY_CRITICAL for each in requests):
             deadline._first_contact = None
         return deadline
 

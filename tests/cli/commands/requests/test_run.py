@@ -159,6 +159,18 @@ class TestProcess:
         assert surviving.wait() == 128 + signal.SIGTERM
         asyncio.run(until(lambda: not manager.allocations_of("other", keep_alive=False)))
 
+    @pytest.mark.heavy
+    def test_wait_covers_an_outage_before_the_job_starts(self, start, cluster):
+        asyncio.run(cluster.kill("n1"))
+        try:
+            process = start("cpu=1 --wait 10m --timeout 2", "echo started", stderr=subprocess.PIPE)
+            warning = next(line for line in process.stderr if "still waiting" in line)
+        finally:
+            cluster.start()
+        assert "raftalloc up --detach" in warning
+        assert process.communicate()[0] == "started\n"
+        assert process.returncode == 0
+
     def test_kind_that_only_another_machine_has(self, start):
         process = start("disk=1", "true", stderr=subprocess.PIPE)
         assert "this machine is too small" in process.communicate()[1]
