@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from raftalloc.client.batching.writes import WriteBatcher
-from raftalloc.client.rpc.first_contact import Contact, FirstContact
+from raftalloc.client.rpc.first_contact import FirstContact
 from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
 from raftalloc.client.rpc.outages import KnownCluster, Outages
@@ -22,7 +22,7 @@ from raftalloc.client.rpc.retry import Caller, check_timeout, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.tokens import resolve_token
 from raftalloc.client.rpc.traced import traced
-from raftalloc.client.rpc.transport import GrpcTransport, Transport
+from raftalloc.client.rpc.transport import Contact, GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.client.stubs.audit import AuditService
 from raftalloc.client.stubs.generated import (
@@ -254,6 +254,8 @@ def _build_router(
 
     def connect(address: str) -> Transport:
         transport = transports[address] = GrpcTransport(address, tls, token, members)
+        if router.outages.has_response and router.outages.has_recent_failure:
+            transport.expect_closed_port()
         if refresher:
             transport.on_members_lost = refresher.start
         return traced(transport, address)

@@ -10,10 +10,10 @@ pauses for a random time in proportion. One slow check alone may be due to DNS o
 from __future__ import annotations
 
 import asyncio
-from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.rpc.jitter import jitter
+from raftalloc.client.rpc.transport import Contact
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -25,15 +25,6 @@ SLOW_RESPONSE_S: Final = 0.3
 PAUSE_FACTOR: Final = 6
 """A short-lived agent costs about this many times as much as its first handshake."""
 PAUSE_S_MAX: Final = 60.0
-
-
-class Contact(Enum):
-    """The result of a health check."""
-
-    CONNECTED = auto()
-    HANDSHAKE_TIMED_OUT = auto()
-    FAILED = auto()
-    """An ordinary call will diagnose it."""
 
 
 class FirstContact:

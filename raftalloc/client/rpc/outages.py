@@ -48,6 +48,11 @@ class Outages:
         """The time since the first failure after the last response."""
         return 0.0 if self._started_at is None else self._now() - self._started_at
 
+    @property
+    def has_recent_failure(self) -> bool:
+        """Whether calls are being attempted in vain."""
+        return self._started_at is not None and self._now() <= self._failed_at + FAILURE_GAP_S_MAX
+
     def record_connection(self) -> None:
         self._members.was_reached = True
 

@@ -10,7 +10,7 @@ from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.rpc.local_health import is_late
+from raftalloc.client.rpc.local_health import LATE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -36,6 +36,7 @@ class Pinger:
         self._asked_at: float | None = self._received_at
         self._round_trip_s = 0.0
         self._steps = 0
+        self._due_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     @contextmanager
@@ -69,7 +70,7 @@ class Pinger:
 
     def _check(self) -> None:
         if self._timer is not None:
-            if is_late(self._timer):
+            if self._loop.time() - self._due_at > LATE_S:
                 self._steps = min(self._steps, 1)
             self._timer.cancel()
         delay = self._received_at + min(self._intervals) - self._loop.time()
@@ -82,4 +83,5 @@ class Pinger:
                 self._ping()
             self._steps += 1
             delay = min(max(2 * self._round_trip_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX) / _STEPS
+        self._due_at = self._loop.time() + delay
         self._timer = self._loop.call_later(delay, self._check)

@@ -51,6 +51,8 @@ class MemberRefresher:
             await asyncio.sleep(min(PAUSE_S_MIN * (1 + rounds), PAUSE_S_MAX) * (1 + jitter()))
             if any(transport.receives_members for transport in self._transports.values()):
                 return
+            if self._router.outages.has_recent_failure:
+                continue  # The first call that succeeds opens a stream.
             candidates = self._router.candidates
             address = candidates[attempt % len(candidates)]
             self._router.transport(address)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import nullcontext, suppress
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -18,7 +19,6 @@ from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
 from raftalloc.client.rpc.closed_port import ClosedPort
-from raftalloc.client.rpc.first_contact import Contact
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import HEALTH_CHECK, Redialer
 from raftalloc.client.rpc.status import (
@@ -114,6 +114,15 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """Close the transport and abort calls in flight."""
+
+
+class Contact(Enum):
+    """The result of a health check."""
+
+    CONNECTED = auto()
+    HANDSHAKE_TIMED_OUT = auto()
+    FAILED = auto()
+    """An ordinary call will diagnose it."""
 
 
 class GrpcTransport:
@@ -245,6 +254,10 @@ class GrpcTransport:
     def receives_members(self) -> bool:
         """Whether an open stream has announced the members, and so will announce changes."""
         return any(each.has_announced_members and not each.task.done() for each in self._streams)
+
+    def expect_closed_port(self) -> None:
+        """Dial with plain TCP first, which costs far less than a channel that is refused."""
+        self._closed_port = ClosedPort(self.address)
 
     async def check_health(self) -> Contact:
         """Connect, and wait for any answer to a health check."""

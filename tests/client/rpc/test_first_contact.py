@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from raftalloc.client.rpc import first_contact
-from raftalloc.client.rpc.first_contact import PAUSE_FACTOR, Contact, FirstContact
+from raftalloc.client.rpc.first_contact import PAUSE_FACTOR, FirstContact
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.transport import Contact
 from tools.simulation.loop import new_loop
 
 FAST = (0, Contact.CONNECTED)

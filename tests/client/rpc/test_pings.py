@@ -71,6 +71,16 @@ def test_pause_of_the_client_is_not_blamed_on_the_connection(connection):
     assert connection.events == ["ping"]
 
 
+def test_client_that_is_short_of_cpu_keeps_its_connection(connection):
+    with connection.pinger.watch(URGENT_PING_AFTER_S):
+        for _ in range(20):
+            connection.now += 1
+            connection.advance(0)
+        assert connection.events == ["ping"]
+        connection.advance(1)
+    assert connection.events == ["ping", "dead"]
+
+
 def test_slow_link_gets_longer_to_answer(connection):
     connection.pinger.on_request()
     connection.advance(1.5)
