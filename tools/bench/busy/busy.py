@@ -7,7 +7,7 @@ of the nodes and agents, which saturates nothing, so it omits the release and th
     queue           1,000 compete for 60 nodes: paced at the release's peak rate, and then saturated
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
-    maintenance     500 keep a deep queue through rolling restarts, crashes and slow disks
+    maintenance     200 keep a deep queue through rolling restarts, crashes and slow disks
 
 and from these, whose lighter agents can saturate a replica from one core:
 
@@ -144,7 +144,7 @@ async def _measure_managers(
     divisor = 10 if context.quick else 1
     is_baseline = tree != ROOT
     if case == "maintenance":
-        load = replace(LOADS["deep"].divided_by(4 * divisor), replicas=3)
+        load = replace(LOADS["deep"].divided_by(40 if context.quick else 10), replicas=3)
         return await maintenance.measure(directory, load, divisor)
     if case == "queue":
         peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")

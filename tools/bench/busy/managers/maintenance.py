@@ -16,7 +16,7 @@ from unittest import mock
 
 from raftalloc.cli.local_cluster import LocalCluster
 from tools.bench.agents.steady import Results
-from tools.bench.busy.managers.crowd import Crowd
+from tools.bench.busy.managers.crowd import Crowd, open_crowd
 from tools.bench.busy.managers.loads import deep_queue, observe_queue
 from tools.bench.busy.replica import Load, start_replicas
 from tools.bench.support.children import ROOT
@@ -24,6 +24,7 @@ from tools.bench.support.children import ROOT
 AWAY_SECONDS: Final = 45
 SLOW_DISK_SECONDS: Final = 60
 SYNC_SECONDS: Final = 1
+CLIENTS_IN_OUTAGE: Final = 500
 _SETTLE_SECONDS: Final = 4
 _READY_SECONDS: Final = 300
 
@@ -53,10 +54,14 @@ async def measure(directory: Path, load: Load, divisor: int) -> dict[str, Result
                 "kill_current": lambda: _kill_leader(cluster),
                 "kill_lagging": lambda: _kill_leader_during_catch_up(cluster, away_seconds),
                 "slow_disks": lambda: _slow_disks(sync_file, SLOW_DISK_SECONDS / divisor),
-                "kill_all": lambda: _kill_all(cluster),
             }
             for name, disrupt in disruptions.items():
                 stages[name] = await _observe(cluster, crowd, disrupt())
+            holders_count = (CLIENTS_IN_OUTAGE - sum(load.agents)) // divisor
+            async with open_crowd(cluster, ROOT, holders_count, "idle") as holders:
+                await holders.start("hold", tenant="idle")
+                await holders.wait_until(lambda record: len(record.latencies) == holders_count)
+                stages["kill_all"] = await _observe(cluster, crowd, _kill_all(cluster))
     return stages
 
 

@@ -10,6 +10,7 @@ import asyncio
 import gc
 import json
 import logging
+import math
 import resource
 import sys
 import time
@@ -88,6 +89,11 @@ class Programs:
         while True:
             self._spawn(self._hold(number, tenant, 0.1, memory="1MiB"))
             await asyncio.sleep(interval)
+
+    async def hold(self, number: int, tenant: str) -> None:
+        """Hold a lease and do nothing."""
+        await asyncio.sleep(number / STARTS_PER_SECOND)
+        await self._hold(number, tenant, math.inf, memory="1MiB")
 
     async def surge(self, number: int, tenant: str) -> None:
         """Start within a second, hold a core for a second, and exit."""
@@ -169,7 +175,7 @@ class Programs:
         if held is None:
             return
         if held.lost is not None:
-            self._record.errors["lost lease"] += 1
+            self._record.errors[held.lost.code] += 1
         try:
             await held.release()
         except RaftallocError as error:
