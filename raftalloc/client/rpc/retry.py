@@ -79,7 +79,7 @@ Request = TypeVar("Request", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
-FAILOVER_S: Final = 0.75
+FAILOVER_S: Final = 1.5
 """Only the time beyond this counts as an outage."""
 OUTAGE_BACKOFF_FRACTION: Final = 0.5
 """The backoff can grow to this fraction of the outage so far, and of the time that the call has left."""
