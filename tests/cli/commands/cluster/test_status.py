@@ -18,6 +18,7 @@ from raftalloc.errors import Forbidden, Unavailable
 
 def status(replica_id: str, leader: str = "n1", **fields) -> admin_pb2.StatusResponse:
     role = "leader" if replica_id == leader else "follower"
+    fields.setdefault("leader_address", leader and f"{leader}:1")
     return admin_pb2.StatusResponse(
         replica_id=replica_id, role=role, leader_id=leader, cluster_id="test", **fields
     )
