@@ -28,7 +28,7 @@ install_actionlint() {
 # The tests find these packages through NODE_PATH. Version 7 of openai needs Node.js 22.
 install_node_sdk() {
     timeout 300 npm install --prefix "$scratch/node" --ignore-scripts --no-audit --no-fund \
-        openai@6.49.0 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1
+        openai@6.49.0 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1 typescript@7.1.2 @types/node@20.19.43
     export NODE_PATH="$scratch/node/node_modules"
 }
 
