@@ -187,11 +187,11 @@ def test_amounts_are_in_whole_units(hold):
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ({"waitMs": 0}, "NO_CAPACITY"),
+        pytest.param({"waitMs": 0}, "NO_CAPACITY", marks=pytest.mark.heavy),
         ({"waitMs": 100}, "NOT_GRANTED"),
-        ({"priority": "CRITICAL"}, "PERMISSION_DENIED"),
-        ({"resources": {"cpu": -1}}, "resources.cpu must be"),
-        ({"leaseMs": 0}, "leaseMs must be"),
+        pytest.param({"priority": "CRITICAL"}, "PERMISSION_DENIED", marks=pytest.mark.heavy),
+        pytest.param({"resources": {"cpu": -1}}, "resources.cpu must be", marks=pytest.mark.heavy),
+        pytest.param({"leaseMs": 0}, "leaseMs must be", marks=pytest.mark.heavy),
     ],
 )
 def test_failed_request_does_not_stay_queued(hold, holder, admin, options, error):
@@ -199,6 +199,7 @@ def test_failed_request_does_not_stay_queued(hold, holder, admin, options, error
     assert admin.list_queue() == []
 
 
+@pytest.mark.heavy
 def test_wrong_token_is_reported(hold, token):
     assert hold(token | {"token": "wrong"}).wait("end") == "UNAUTHENTICATED"
 
@@ -247,6 +248,7 @@ def test_termination_aborts_the_signal(holder, admin):
     assert holder.finish() in ("TERMINATED", "LOST")  # A poll that starts late gets no reason.
 
 
+@pytest.mark.heavy
 def test_preemption_notice_aborts_the_signal(hold, holder, cluster):
     cli(cluster, "queue set --preemption lower_priority --grace 10m --min-run 0s")
     urgent = hold(priority="HIGH", waitMs=1e18)  # The wait must exceed the grace period.
@@ -256,6 +258,7 @@ def test_preemption_notice_aborts_the_signal(hold, holder, cluster):
     assert urgent.finish() == "OK"
 
 
+@pytest.mark.heavy
 def test_migration_aborts_the_signal_and_releases_the_replacement(hold, admin):
     agent = hold(resources={"cpu": 1})
     admin.migrate(int(agent.wait("work")["id"]))
@@ -264,6 +267,7 @@ def test_migration_aborts_the_signal_and_releases_the_replacement(hold, admin):
     assert admin.allocations_of(agent.name) == []
 
 
+@pytest.mark.heavy
 def test_signal_precedes_an_end_that_the_quota_imposes(hold, cluster):
     cli(cluster, "quota set brief cpu=1 --parent team --max-duration 6s")
     agent = hold(resources={"cpu": 1}, quota="brief")
