@@ -80,7 +80,10 @@ def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog):
     until_busy(manager, [True, True, False])
     assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-c"
     assert "without an allocation" not in caplog.text
-    assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-a"
+    with pytest.MonkeyPatch.context() as patch:
+        # The next report would clear the mark before the client has read it.
+        patch.setattr(heartbeats.LoadReports, "record", lambda *_: None)
+        assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-a"
     assert "has GPU 0 of node" in caplog.text
     until_busy(manager, [False, True, False])  # The allocation now explains the use of card 0.
     cards[1].busy = 0
