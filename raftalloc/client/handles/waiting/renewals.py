@@ -93,13 +93,11 @@ class WaitRenewals:
     async def _renew(self, agents: dict[int, str], ttl_s: float) -> None:
         if len(agents) > 1 and self._grouping.is_supported:
             try:
-                await self._send(allocator_pb2.RenewWaitRequest(requests=agents), ttl_s)
+                with suppress(Forbidden):  # It may concern only one of the requests.
+                    await self._send(allocator_pb2.RenewWaitRequest(requests=agents), ttl_s)
+                    return
             except InvalidRequest as error:
                 self._grouping.record_rejection(error)
-            except Forbidden:
-                pass  # It may concern only one of the requests.
-            else:
-                return
         await asyncio.gather(*(self._renew_alone(*each, ttl_s) for each in agents.items()))
 
     async def _renew_alone(self, request_id: int, agent_id: str, ttl_s: float) -> None:
