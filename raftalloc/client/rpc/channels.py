@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 RELOAD_INTERVAL_S: Final = 1.0
 DNS_RETRY_S: Final = 1.0
+_RESOLUTION_INTERVAL: Final = "grpc.dns_min_time_between_resolutions_ms"
+_LITERAL_ADDRESS: Final = re.compile(r"([\d.]+|\[.+\]):\d+")
 
 CONNECTION_OPTIONS: Final = (
     *FLOW_CONTROL_OPTIONS,
@@ -50,7 +52,8 @@ CONNECTION_OPTIONS: Final = (
     # the attempt timeout, so that a call to an unreachable replica is known not to have been sent.
     ("grpc.min_reconnect_backoff_ms", 4000),
     # A restarted replica may have a new address. By default, a name is resolved only every 30 s.
-    ("grpc.dns_min_time_between_resolutions_ms", 100),
+    # A failing channel resolves again as often as this allows, which must not load DNS or the CPU.
+    (_RESOLUTION_INTERVAL, 1000),
     # Without pings, calls would use a connection to a vanished address for many minutes.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -200,6 +203,8 @@ class SecureChannels:
         """Take the paths of a client's files, a replica's shared credentials, or None for plaintext."""
         self._address = address
         self._tls = tls.files if isinstance(tls, PemReloader) else tls
+        if _LITERAL_ADDRESS.fullmatch(address):  # It cannot change.
+            options = [each for each in options if each[0] != _RESOLUTION_INTERVAL]
         self._options = tuple(options)
         self._files = tls if isinstance(tls, PemReloader) else None
         self._current: Channel | None = None
