@@ -43,8 +43,8 @@ def with_holders(refusal: Refusal, holders: types_pb2.Holders) -> Refusal:
 def holders_after_wait(why: types_pb2.Rejection, ended: types_pb2.Allocation) -> types_pb2.Holders:
     """Return the present holders of the capacity that a withdrawn request was queued for."""
     found = (each for each in ended.holders if each.kind == why.holders.kind)
-    nobody = types_pb2.Holders()
-    return next(found, nobody) if why.code == "NO_CAPACITY" else nobody
+    no_holders = types_pb2.Holders()
+    return next(found, no_holders) if why.code == "NO_CAPACITY" else no_holders
 
 
 def describe_holders(holders: types_pb2.Holders, *, own: str = "in this process") -> str:

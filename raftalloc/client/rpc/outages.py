@@ -28,7 +28,7 @@ class KnownCluster(Protocol):
 
 
 class Outages:
-    """What one client's attempts show about its cluster."""
+    """The state of a cluster, as one client's attempts show it."""
 
     def __init__(self, members: Members, now: Callable[[], float]) -> None:
         self._members = members

@@ -37,7 +37,7 @@ _POD_LETTERS: Final = "bcdfghjklmnpqrstvwxz2456789"
 
 @dataclass(slots=True)
 class Record:
-    """What the agents have done since the last collection."""
+    """The grants and errors since the last collection."""
 
     grant_times: list[float] = field(default_factory=list)
     """On the monotonic clock, which all processes of a machine share."""
