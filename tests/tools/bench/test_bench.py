@@ -82,6 +82,7 @@ def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
 
 @pytest.mark.cluster
 @pytest.mark.heavy
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("case", "stage"),
     [
