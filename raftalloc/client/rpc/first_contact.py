@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 SLOW_CONNECT_S: Final = 1.0
 SLOW_RESPONSE_S: Final = 0.3
 PAUSE_FACTOR: Final = 6
-"""A short-lived agent costs about this many times as much as its first handshake."""
+"""The longest pause, as a multiple of the slow checks: an agent's calls cost more than its handshake."""
 PAUSE_S_MAX: Final = 60.0
 
 
