@@ -7,8 +7,9 @@ from raftalloc.core import machine
 from raftalloc.core.access.scope import CLUSTER_WIDE
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.state.root import RULES_VERSION
-from tests.analytics.rollups.support import NO_LIMITS, MemoryChunks
+from tests.analytics.rollups.support import NO_LIMITS
 from tests.replay.counterfactual.support import START_MS, MemoryLog
+from tools.support.memory_chunks import MemoryChunks
 
 EPOCH_MS = 20_000 * 86_400_000
 """The start of a UTC day."""

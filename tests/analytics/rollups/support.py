@@ -12,40 +12,9 @@ from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import LeaderTook
 from tests.analytics.reference_ledger import Ledger
+from tools.support.memory_chunks import MemoryChunks
 
 NO_LIMITS = Limits()
-
-
-class MemoryChunks:
-    """A `ChunkStore` in a dictionary, which counts its reads."""
-
-    def __init__(self) -> None:
-        self.tables: dict[tuple[int, str], dict[tuple, bytes]] = {}
-        self.reads = 0
-
-    def put(self, key, data):
-        self.tables.setdefault(key[:2], {})[key] = data
-
-    def get(self, key):
-        self.reads += 1
-        return self.tables[key[:2]][key]
-
-    def find(self, tier, name, from_ms, until_ms):
-        return [key for key in self.tables.get((tier, name), ()) if from_ms <= key[3] < until_ms]
-
-    def drop(self, tier, before_ms):
-        for key in self._keys(tier):
-            if key[3] < before_ms:
-                del self.tables[key[:2]][key]
-
-    def oldest_ms(self, tier):
-        return min((key[3] for key in self._keys(tier)), default=None)
-
-    def size(self):
-        return sum(len(data) for table in self.tables.values() for data in table.values())
-
-    def _keys(self, tier):
-        return [key for table in self.tables.values() for key in table if key[0] == tier]
 
 
 def to_blocks(log) -> list[entries.Block]:

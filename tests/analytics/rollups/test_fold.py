@@ -28,7 +28,6 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.reports import report_to_proto
 from tests.analytics.rollups.support import (
     NO_LIMITS,
-    MemoryChunks,
     fold_log,
     replay_ledger,
     to_blocks,
@@ -37,6 +36,7 @@ from tests.analytics.rollups.support import (
 from tests.core.support.commands import allocate, node, quota, reserve
 from tests.core.support.harness import Harness
 from tools.bench.observability import synthetic_log
+from tools.support.memory_chunks import MemoryChunks
 
 START_MS = 1000
 

@@ -16,10 +16,11 @@ from raftalloc.core.model.commands import Migrate, Resize, SwitchRules
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.analytics.ledger_checks import assert_balanced, assert_reports_match, totals_from_states
-from tests.analytics.rollups.support import NO_LIMITS, MemoryChunks, fold_log, to_blocks, totals
+from tests.analytics.rollups.support import NO_LIMITS, fold_log, to_blocks, totals
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness
 from tests.marks import slow_after_first
+from tools.support.memory_chunks import MemoryChunks
 
 SHARED = "db_connections"
 UNTIL_MS = 20_000

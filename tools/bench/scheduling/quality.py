@@ -7,6 +7,9 @@ has its own machine and windows.
 `backlog` runs the workloads of `scheduling.backlog`, each with and without durations. `shares` does
 the same for `scheduling.shares`. `nightly` runs a week of `scheduling.nightly`.
 
+`week` simulates a fleet of agents with generated IDs, mixed and nested requests and few durations, at 60%
+load and with a standing backlog. It compares the newest rules with rules 5.
+
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
 """
@@ -40,10 +43,13 @@ from raftalloc.replay.traces.tasks import Task, use_time_limit
 from raftalloc.replay.traces.workload import make_workload
 from tools.bench.registry import Bench, Context
 from tools.bench.scheduling import backlog, easy, nightly, shares
+from tools.bench.scheduling.week import table
+from tools.bench.scheduling.week.simulation import Scenario
+from tools.bench.scheduling.week.workload import WEEK_MS
 from tools.support.trace_files import TRACES
 
 NAME: Final = "quality"
-CASES: Final = ("logs", "holds", "backlog", "shares", "nightly")
+CASES: Final = ("logs", "holds", "backlog", "shares", "nightly", "week")
 WINDOW_JOBS: Final = 3_000
 WINDOWS_MAX: Final = 7
 KNOWN_LOGS: Final = {"curie_sample": (80_640, 2_000, (0, 2_000, 5_000))}
@@ -76,6 +82,8 @@ def measure(context: Context) -> None:
         _measure_shares(context, is_timed=True)
     if "nightly" in (context.cases or CASES):
         _measure_nightly(context)
+    if "week" in (context.cases or CASES):
+        _measure_week(context)
 
 
 def compare_with_easy(
@@ -224,6 +232,15 @@ def _measure_nightly(context: Context) -> None:
     nodes, days = (4, 1) if context.quick else (NODES, 7)
     for name, count in nightly.run(seed=1, nodes=nodes, days=days)._asdict().items():
         context.figures.add(NAME, f"nightly reservation, {name.replace('_', ' ')}", count, "")
+
+
+def _measure_week(context: Context) -> None:
+    seeds, span_ms = (SEEDS[:1], 8 * HOUR_MS) if context.quick else (SEEDS, WEEK_MS)
+    for name, has_backlog in (("week at 60% load", False), ("week with a backlog", True)):
+        context.log(f"a {name}")
+        scenarios = [Scenario(seed, has_backlog, span_ms=span_ms) for seed in seeds]
+        for label, value, unit in table.rows(scenarios):
+            context.figures.add(NAME, f"{name}, {label}", value, unit)
 
 
 BENCH: Final = Bench(
