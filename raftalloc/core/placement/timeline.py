@@ -34,7 +34,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.plans import PlannedStart
@@ -143,14 +143,18 @@ def _device_releases(state: State, rows: Column, times: Column) -> Changes:
     )
 
 
-def release_times(state: State, rows: Column | slice, *, victims: bool) -> Column:
+def release_times(
+    state: State, rows: Column | slice, *, victims: bool, endless: Mask | None = None
+) -> Column:
     """Return when each of the allocation `rows` frees its capacity.
 
     That is `FOREVER_MS` for a draw, an allocation without an end, and an unused row. With `victims`, an
-    earlier preemption deadline counts as the end.
+    earlier preemption deadline counts as the end. `endless` selects the rows whose end time does not count.
     """
     columns = state.allocations.table.columns
     ends = np.where(columns["ends_ms"][rows] > 0, columns["ends_ms"][rows], FOREVER_MS)
+    if endless is not None:
+        ends[endless] = FOREVER_MS
     if victims:
         deadlines = columns["preempt_ms"][rows]
         np.minimum(ends, deadlines, out=ends, where=deadlines > 0)
@@ -175,7 +179,7 @@ def build_profile(
     if ended is not None:
         ends[np.isin(rows, ended)] = 0  # Released before the first time.
     changes = releases_of(state, rows, ends)
-    if victims and state.rules.ordinary_draws and state.allocations.by_reservation:
+    if victims and state.allocations.by_reservation:
         changes = join_changes(changes, *_preempted_draws(state, rows))
     if state.reservations.by_id and len(times):
         bookings = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
@@ -523,9 +527,9 @@ class ReleaseSchedule:
     one, so a search costs about one pass over the allocations plus a matrix copy per time.
     """
 
-    def __init__(self, state: State, *, victims: bool) -> None:
+    def __init__(self, state: State, ends: Column) -> None:
+        """`ends` has the `release_times` of every allocation row."""
         self.state = state
-        ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
         rows = np.flatnonzero(ends < FOREVER_MS)
         # Sorting the allocations first leaves the second sort only a few ordered runs to merge.
         rows = rows[np.argsort(ends[rows], kind="stable")]

@@ -18,6 +18,7 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.backfill.spare_access import loosest_plans
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.state.queue.buckets import CAPACITY, NO_DURATION, UNKNOWN, SlotMask
 from raftalloc.core.state.root import State
@@ -97,9 +98,10 @@ def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int,
         durations.append(0)  # No duration.
     if shortest_ms != NO_DURATION:
         durations.append(shortest_ms)
+    plans = loosest_plans(state, smallest)
     blockers = []
     for duration_ms in durations:
-        result = try_start(state, replace(smallest, duration_ms=duration_ms), demand)
+        result = try_start(state, replace(smallest, duration_ms=duration_ms), demand, plans)
         if not isinstance(result, Blocked):
             return None
         blockers.append((result.status, result.quota_row))

@@ -4,6 +4,8 @@ Between the bounds, the scheduler may hold resources for other requests. The pro
 starvation and preemption check those decisions by brute force.
 """
 
+from dataclasses import replace
+
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from tests.core.oracle.constraints import holds
@@ -60,7 +62,20 @@ def respected_plans(world: World, source: Source) -> list[events.Promised]:
     )
     may_pass = may_evict or is_short
     plans = [plan for plan in plans_ahead(world, source) if not (plan.expires_ms and may_pass)]
-    return plans + world.holds(source.priority + 1)
+    return [_binding_part(world, source, plan) for plan in plans] + world.holds(source.priority + 1)
+
+
+def _binding_part(world: World, source: Source, plan: events.Promised) -> events.Promised:
+    """Zero the spare kinds of a plan, unless they are certainly kept from a request."""
+    is_brief = source.duration_ms <= (world.queue.ageing_ms or events.QueueSet().ageing_ms)
+    may_be_awaited = any(
+        live.grant.agent_id == source.agent_id and set(live.grant.suppliers) & set(plan.suppliers)
+        for live in world.live.values()
+    )
+    if not (may_be_awaited or (is_brief and not plan.is_near)):
+        return plan
+    demand = tuple((kind, 0 if kind in plan.spare_kinds else n) for kind, n in plan.demand)
+    return replace(plan, demand=demand)
 
 
 def earliest_backfill_turn(world: World, pending: Pending) -> Pending:
@@ -150,7 +165,9 @@ def check_placement(world: World, grant: events.Granted, request: Request, plans
     constrained = world.variant(respected=plans)
     check_fits(constrained, grant, request)
     knows_holds = all(hold in plans for hold in world.holds(grant.priority))
-    if knows_holds and not any(plan.held or plan.expires_ms for plan in world.plans.values()):
+    if knows_holds and not any(
+        plan.held or plan.expires_ms or plan.spare_kinds for plan in world.plans.values()
+    ):
         expected = constrained.place(request, grant.ends_ms)
         assert (grant.node_id, grant.suppliers, grant.devices) == expected, f"expected {expected}"
 

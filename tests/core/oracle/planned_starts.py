@@ -1,16 +1,26 @@
 """Invariants of planned starts, and a brute-force search for the earliest start."""
 
+from dataclasses import replace
 from math import inf
 from operator import attrgetter
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Promised, Queued, Unpromised
 from tests.core.oracle import admission
-from tests.core.oracle.reference import Request, World, planned_amounts, planned_devices
+from tests.core.oracle.reference import (
+    PROVIDER_BASES,
+    Request,
+    World,
+    planned_amounts,
+    planned_devices,
+)
 
 
 def check_plan(world: World, plan: Promised) -> None:
     queued = world.waiting[plan.request_id].queued
+    assert all(kind.startswith(PROVIDER_BASES) for kind in plan.spare_kinds)
+    if _is_tightened(world.plans.get(plan.request_id), plan):
+        return
     if plan.expires_ms:
         assert plan.expires_ms > world.now_ms
         waited_ms = world.now_ms - world.waiting[plan.request_id].since_ms
@@ -25,6 +35,13 @@ def check_plan(world: World, plan: Promised) -> None:
     elif _depends_only_on_capacity(world, queued) and plan.members == admission.members_of(queued):
         starts = (earliest_start(world, queued, turn) for turn in _turns(world, queued))
         assert plan.start_ms in starts, "not the earliest start"
+
+
+def _is_tightened(old: Promised | None, new: Promised) -> bool:
+    """Return whether a plan differs from the previous one only in keeping more of its spare kinds."""
+    if old is None or replace(old, spare_kinds=new.spare_kinds, is_near=new.is_near) != new:
+        return False
+    return set(new.spare_kinds) < set(old.spare_kinds) or new.is_near > old.is_near
 
 
 def _turns(world: World, queued: Queued) -> list[Queued]:
@@ -96,8 +113,16 @@ def _depends_only_on_capacity(world: World, queued: Queued) -> bool:
 
 
 def earliest_start(world: World, queued: Queued, turn: Queued | None = None) -> int | None:
-    """Try every known end time, around reservations and the plans ahead."""
-    world = world.variant(respected=admission.plans_ahead(world, turn or queued))
+    """Try every known end time, around reservations and the plans ahead. An imposed end is not known."""
+    plans = [
+        plan if world.waiting[plan.request_id].queued.duration_ms else replace(plan, end_ms=0)
+        for plan in admission.plans_ahead(world, turn or queued)
+    ]
+    running = {
+        number: replace(live, ends_ms=0) if live.has_imposed_end else live
+        for number, live in world.live.items()
+    }
+    world = world.variant(respected=plans, live=running)
     ends = {live.ends_ms for live in world.live.values()}
     ends |= {each.made.end_ms for each in world.reservations.values()}
     ends |= {plan.end_ms for plan in world.respected}
@@ -121,9 +146,16 @@ def is_feasible(world: World, plan: Promised) -> bool:
     if not all(row in world.rows and world.could_serve(row, request) for row in plan.suppliers):
         return False
     world = world.variant(victims_gone=plan.held)
+    timed = {
+        number: live
+        for number, live in world.live.items()
+        if live.grant.reservation_id or (live.ends_ms and not live.has_imposed_end)
+    }
+    released = world.variant(live=timed)
     for at_ms in _critical_times(world, max(plan.start_ms, world.now_ms), plan.end_ms):
         if any(
-            world.free(row, kind, at_ms) < amount for row, kind, amount in planned_amounts(plan)
+            (released if kind in plan.spare_kinds else world).free(row, kind, at_ms) < amount
+            for row, kind, amount in planned_amounts(plan)
         ):
             return False
         for (node_id, device), units in planned_devices(plan).items():

@@ -26,6 +26,7 @@ from raftalloc.core.model.events import (
     Queued,
     ReservationMade,
 )
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec, TypicalDemand
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
 from tests.core.oracle import fair_share
@@ -75,6 +76,7 @@ class Live:
     preemptor: int = 0
     replacement: int = 0
     migrate_ms: int = 0
+    payer: str = ""
 
     @property
     def deadline_ms(self) -> int:
@@ -83,7 +85,7 @@ class Live:
 
     @property
     def has_imposed_end(self) -> bool:
-        return self.grant.end_imposed and self.ends_ms > 0
+        return self.grant.end_imposed and self.ends_ms > 0 and self.preemptor != FOR_CLOSED_WINDOW
 
     @property
     def known_end_ms(self) -> int:
@@ -266,7 +268,8 @@ class World(Limits, QueueOrder, NodeLoad):
     def charged_to(self, grant: Granted) -> str:
         if grant.reservation_id:
             return self.reservations[grant.reservation_id].made.agent_type
-        return grant.agent_type
+        live = self.live.get(grant.allocation_id)
+        return (live and live.payer) or grant.agent_type
 
     def undrawn(self, reservation: Reservation) -> dict[str, int]:
         left = Counter(dict(reservation.made.demand))
@@ -289,9 +292,16 @@ class World(Limits, QueueOrder, NodeLoad):
         made = self.reservations[live.grant.reservation_id].made
         return made.node_id == live.grant.node_id and device in dict(made.devices)
 
-    def waits_above(self, priority: int) -> bool:
-        """Return whether a request waits for which a booking of this priority must leave room."""
-        return any(each.queued.priority > priority for each in self.waiting.values())
+    def waits_above(self, booking: commands.Reserve | ReservationMade) -> bool:
+        """Return whether a higher priority waits for one of a booking's kinds, on a row that both can use."""
+        return any(
+            self.could_serve(row_id, Request.of(each.queued))
+            and self.could_serve(row_id, Request.of(booking))
+            for each in self.waiting.values()
+            if each.queued.priority > booking.priority
+            for row_id, row in self.rows.items()
+            if row.capacity.keys() & dict(each.queued.demand) & dict(booking.demand).keys()
+        )
 
     def free(self, row_id: str, kind: str, at_ms: int | None = None) -> int:
         taken = sum(a for row, k, _, a in self.charges(at_ms, row_id) if (row, k) == (row_id, kind))
@@ -524,6 +534,8 @@ class World(Limits, QueueOrder, NodeLoad):
                 live.expires_ms, live.ends_ms = event.expires_ms, event.ends_ms
             case events.Detached():
                 live = self.live[event.allocation_id]
+                if live.preemptor == FOR_CLOSED_WINDOW:
+                    live.payer = self.charged_to(live.grant)
                 live.grant = replace(live.grant, reservation_id=0, shared_draw=False)
             case events.Resized():
                 live = self.live[event.allocation_id]

@@ -166,7 +166,5 @@ def _check_booking(world: World, code: str, command: commands.Reserve) -> None:
         assert world.window_over_quota(*window) or world.plans or has_agent_limits
     else:
         assert code in (rejections.NO_CAPACITY, rejections.UNSATISFIABLE)
-        is_kept = (
-            world.waits_above(command.priority) or world.plans or world.holds(command.priority)
-        )
+        is_kept = world.waits_above(command) or world.plans or world.holds(command.priority)
         assert is_kept or world.place_window(*window) is None

@@ -43,7 +43,7 @@ def _check_booking(world: World, made: events.ReservationMade) -> None:
     if (
         not (world.plans or world.holds(made.priority))
         and not world.window_over_quota(*window)
-        and not world.waits_above(made.priority)
+        and not world.waits_above(made)
     ):
         assert world.place_window(*window) in (None, (made.node_id, made.suppliers, made.devices))
 

@@ -211,6 +211,8 @@ class Promised:
         roles: The last members of a gang, whose demands replace `demand`.
         gpu_models: The GPU models whose quota it keeps. Empty unless some quota names a model.
         reservation_id: The reservation that will supply the request's other kinds, or 0.
+        spare_kinds: Provider kinds that the request is not short of. Work without a duration may still use them.
+        is_near: Whether the start is so near that only the agents which it awaits may use `spare_kinds`.
     """
 
     request_id: int
@@ -226,6 +228,8 @@ class Promised:
     roles: tuple[GangRole, ...] = ()
     gpu_models: tuple[str, ...] = ()
     reservation_id: int = 0
+    spare_kinds: tuple[str, ...] = ()
+    is_near: bool = False
 
     def total(self) -> Vector:
         """Return the demand of all planned members."""

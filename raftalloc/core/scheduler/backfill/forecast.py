@@ -21,6 +21,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.backfill import open_ended
 from raftalloc.core.state.fleet.matrix import score_rows
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
@@ -46,6 +47,7 @@ class ReleaseForecast:
         if self._ends is None:
             table = self.state.allocations.table
             ends = table.columns["ends_ms"][: table.high_water]
+            ends = ends[~open_ended.has_ignored_end(self.state, slice(table.high_water))]
             self._ends = _sorted_unique(ends[ends > self.state.now_ms])
         return self._ends
 
@@ -54,7 +56,10 @@ class ReleaseForecast:
         # Without victims, both schedules are the same, so build only one.
         victims = victims and bool(self.state.allocations.victims)
         if victims not in self._schedules:
-            self._schedules[victims] = ReleaseSchedule(self.state, victims=victims)
+            rows = slice(self.state.allocations.table.high_water)
+            endless = open_ended.has_ignored_end(self.state, rows)
+            ends = timeline.release_times(self.state, rows, victims=victims, endless=endless)
+            self._schedules[victims] = ReleaseSchedule(self.state, ends)
         return self._schedules[victims]
 
 
@@ -92,7 +97,12 @@ class IntervalCapacity:
         self._forecast = forecast
         self._ahead = ahead
         self._awaited = awaited
-        self._awaited_totals = _total_resources(forecast.state, awaited) if len(awaited) else None
+        self._awaited_totals: tuple[Column, Column] | None = None
+        self._ignored_returns: timeline.Changes | None = None
+        if len(draws := open_ended.open_ended_draws(forecast.state)):
+            self._await_with_draws(awaited, draws)
+        elif len(awaited):
+            self._awaited_totals = _total_resources(forecast.state, awaited)
         upcoming = forecast.state.reservations.upcoming()
         starts = [reservation.event.start_ms for reservation in upcoming]
         starts += [planned.event.start_ms for planned in ahead]
@@ -102,6 +112,26 @@ class IntervalCapacity:
         )
         # Projections by time. They are only read: `free_during` narrows a fresh one in place.
         self._cache: dict[int, tuple[Column, Column]] = {}
+
+    def _await_with_draws(self, awaited: Column, draws: Column) -> None:
+        """Total the awaited allocations. Those among `draws` free only their unreserved capacity."""
+        state = self._forecast.state
+        is_awaited = np.isin(draws, awaited)
+        self._awaited = awaited[~np.isin(awaited, draws)]
+        if len(awaited):
+            self._awaited_totals = _total_resources(state, self._awaited)
+            if is_awaited.any():
+                returns = open_ended.unreserved_returns(state, draws[is_awaited])
+                returns.add_to(*self._awaited_totals)
+        ignored = draws[is_awaited | open_ended.has_ignored_end(state, draws)]
+        if len(ignored):
+            self._ignored_returns = open_ended.unreserved_returns(state, ignored)
+
+    def _undo_returns(self, at_ms: int, free: Column, device_free: Column) -> None:
+        """Take out of a projection what draws return at an end that the search does not count on."""
+        if self._ignored_returns is not None:
+            returns = self._ignored_returns.select(self._ignored_returns.times <= at_ms)
+            returns._replace(amounts=-returns.amounts).add_to(free, device_free)
 
     def free_during(self, start_ms: int, end_ms: int) -> FreeCapacity:
         """Return the capacity free throughout `[start_ms, end_ms)`; 0 means no end."""
@@ -118,10 +148,12 @@ class IntervalCapacity:
     def upper_bound(self, at_ms: int) -> FreeCapacity:
         """Return the capacity without reservations and plans, which never decreases with time."""
         releases = self._forecast.schedule(victims=True)
-        return self._wrap(*timeline.project_releases(releases, at_ms))
+        free, device_free = timeline.project_releases(releases, at_ms)
+        self._undo_returns(at_ms, free, device_free)
+        return self._wrap(free, device_free)
 
     def first_room_ms(self, demand: Demand) -> int:
-        """Return when `upper_bound` first has a member's amounts on an eligible node, or `FOREVER_MS`."""
+        """Return a time before which `upper_bound` has a member's amounts on no eligible node."""
         state = self._forecast.state
         if not demand.node_parts:
             return 0
@@ -135,7 +167,11 @@ class IntervalCapacity:
 
     def ended_by(self, at_ms: int) -> Column:
         """Return the rows of the allocations that are gone at `at_ms`."""
-        released = timeline.allocations_released_by(self._forecast.state, at_ms)
+        state = self._forecast.state
+        released = timeline.allocations_released_by(state, at_ms)
+        # A draw leaves its reservation's quota when the window closes, even if it runs on.
+        is_draw = state.allocations.table.columns["reservation_id"][released] != 0
+        released = released[is_draw | ~open_ended.has_ignored_end(state, released)]
         return np.concatenate([released, self._awaited])
 
     def label_counts(self, label: Label, tenant: str, at_ms: int) -> Column:
@@ -169,6 +205,7 @@ class IntervalCapacity:
         # A claim starts on what its victims free, so count them as gone at its start.
         releases = self._forecast.schedule(victims=time_ms in self._claim_starts)
         free, device_free = timeline.project_fleet(releases, time_ms)
+        self._undo_returns(time_ms, free, device_free)
         for planned in self._ahead:
             if planned.is_active(time_ms):
                 subtract_plan(self._forecast.state, planned, free, device_free)
@@ -183,17 +220,6 @@ def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free
             free[row, state.kinds.column(kind)] -= amount
         for device, units in planned.devices.get(node_id, {}).items():
             device_free[row, device] -= units
-
-
-def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
-    """Return other requests' allocations, granted from `since_ms` on, that have no known end."""
-    rows = state.allocations.live_rows()
-    columns = state.allocations.table.columns
-    is_open_ended = state.allocations.known_ends()[rows] == 0
-    is_of_others = columns["request_id"][rows] != request_id
-    is_recent = columns["granted_ms"][rows] >= since_ms
-    selected: Column = rows[is_open_ended & is_of_others & is_recent]
-    return selected
 
 
 def _total_resources(state: State, rows: Column) -> tuple[Column, Column]:

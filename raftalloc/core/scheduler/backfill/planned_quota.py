@@ -185,7 +185,10 @@ def planned_charge(state: State, plan: PlannedStart) -> Charge:
     """Return the charge that a request will make at its planned start."""
     event = plan.event
     queued = state.queue.requests[plan.event.request_id].queued
-    parts = tuple(state.kinds.columns(charged_by_plan(state, event)).items())
+    kept = tuple(
+        pair for pair in charged_by_plan(state, event) if pair[0] not in plan.omitted_kinds
+    )
+    parts = tuple(state.kinds.columns(kept).items())
     return Charge(
         state.payer_of(event),
         queued.agent_id,

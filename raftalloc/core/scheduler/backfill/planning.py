@@ -13,6 +13,7 @@ only if its duration is at most an hour.
 - A request blocked by a quota is planned only when overtaken from within that quota.
 - Plans rely on known end times. A request that must wait for allocations without one may get a hold
   (`start_search`). An overdue request is protected at any depth (`order.overdue`).
+- A provider that the request is not short of stays in use until the start is near (`spare_kinds`).
 - Short work passes a hold until only known end times stand in the way of its request.
 - An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
 - A request that needs a throttled node gets no plan until it is overdue, because the node's future
@@ -44,6 +45,7 @@ from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
+from raftalloc.core.scheduler.backfill.spare_kinds import mark_spare_kinds, tighten_plans
 from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start, known_start
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
@@ -100,13 +102,19 @@ class Planner:
             return []  # A preemptor yields to no plan.
         if self._events is None:
             self._events = list(self._search())
-        if not 0 < queued.duration_ms <= short_run_ms(state):
+        new_starts = list(self._new_starts)
+        changes: list[Promised] = []
+        is_short = 0 < queued.duration_ms <= short_run_ms(state)
+        if is_short:
+            # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
+            end_ms = state.now_ms + queued.duration_ms
+            changes += _convert_holds(self._forecast, turn_owner, end_ms, new_starts)
+        if new_starts or state.planned_starts.with_spare_kinds:
+            changes += tighten_plans(state, queued, new_starts)
+        if not (changes or is_short):
             return self._events
-        # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
-        end_ms = state.now_ms + queued.duration_ms
-        converted = _convert_holds(self._forecast, turn_owner, end_ms, list(self._new_starts))
-        # A hold that was planned and then converted in this call keeps only its last event.
-        last_by_request = {event.request_id: event for event in chain(self._events, converted)}
+        # A plan that was made and then changed in this call keeps only its last event.
+        last_by_request = {event.request_id: event for event in chain(self._events, changes)}
         return list(last_by_request.values())
 
     def _search(self) -> Iterator[Promised | Unpromised]:
@@ -175,7 +183,8 @@ def _to_event(state: State, start: Start) -> Promised:
     event = build_planned_start_event(
         state, start.option, start.placements, start.start_ms, start.end_ms, held=False
     )
-    return replace(event, members=start.members, expires_ms=start.expires_ms)
+    event = replace(event, members=start.members, expires_ms=start.expires_ms)
+    return mark_spare_kinds(state, event)
 
 
 def _unplanned_ahead(

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import may_pass
+from raftalloc.core.scheduler.backfill.spare_access import may_use_spare_kinds, without_spare_kinds
 from raftalloc.core.scheduler.order.ranking import QueueRank, outranks_wait
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
@@ -50,9 +51,17 @@ class ProtectedStarts:
             plans = list(self._state.planned_starts.on_supplier(node_id))
             plans += [plan for plan in self._extra_starts if node_id in plan.amounts]
             protected = [plan for plan in plans if self.includes(plan)]
+            if protected and not self._state.fleet.is_node[self._state.fleet.row(node_id)]:
+                protected = list(map(self._binding_part, protected))
             protected += self._wait_holds_on(node_id)
             self._by_node[node_id] = protected
         return protected
+
+    def _binding_part(self, plan: PlannedStart) -> PlannedStart:
+        """Return a plan without the spare kinds that the request may use."""
+        if may_use_spare_kinds(self._state, self._queued, plan):
+            return without_spare_kinds(plan)
+        return plan
 
     def _wait_holds_on(self, node_id: str) -> list[PlannedStart]:
         """Return what a supplier keeps for the migrations and reservations that go first."""
@@ -76,7 +85,7 @@ class ProtectedStarts:
         """
         state = self._state
         return [
-            plan
+            self._binding_part(plan)
             for plan in (*state.planned_starts.by_id.values(), *self._extra_starts)
             if not plan.kind.is_claim
             and self.includes(plan)

@@ -45,12 +45,12 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.backfill import open_ended
 from raftalloc.core.scheduler.backfill.forecast import (
     EarlierStarts,
     IntervalCapacity,
     ReleaseForecast,
     known_ends,
-    open_ended_rows,
 )
 from raftalloc.core.scheduler.backfill.planned_quota import (
     QuotaForecast,
@@ -73,7 +73,7 @@ from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     start_choices,
 )
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
-from raftalloc.core.state.queue.plans import PlanKind
+from raftalloc.core.state.queue.plans import PlanKind, PlannedStart
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
@@ -157,7 +157,7 @@ def start_behind(
     """
     if start := _Search(forecast, pending, ahead, _NOTHING_AWAITED, tries_now=True).run():
         return start
-    awaited = open_ended_rows(forecast.state, 0, request_id=0)
+    awaited = open_ended.rows_since(forecast.state, 0, request_id=0)
     start = _Search(forecast, pending, ahead, awaited).run() if len(awaited) else None
     return replace(start, end_ms=0) if start else None
 
@@ -189,7 +189,17 @@ def _run(
 def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> EarlierStarts:
     """Return the plans to respect. One in `extra_starts` replaces the same request's stored plan."""
     plans = (*planned_starts_ahead(state, queued), *extra_starts)
-    return tuple({plan.event.request_id: plan for plan in plans}.values())
+    newest = {plan.event.request_id: plan for plan in plans}
+    return tuple(_without_imposed_end(state, plan) for plan in newest.values())
+
+
+def _without_imposed_end(state: State, plan: PlannedStart) -> PlannedStart:
+    """Make the planned run of a request without a duration endless, so that no start counts on its end."""
+    owner = state.queue.requests[plan.event.request_id].queued
+    is_imposed = plan.event.end_ms and not (owner.duration_ms or owner.reservation_id)
+    if is_imposed and state.rules.open_ended_plans:
+        return replace(plan, event=replace(plan.event, end_ms=0))
+    return plan
 
 
 def _improve_by_awaiting(
@@ -261,7 +271,7 @@ def _awaitable_rows(state: State, pending: PendingRequest) -> Column:
         # Each member that starts renews the hold, which may thus never expire and advance the
         # timestamp. Leave out the allocations that are older than one hold instead.
         since_ms = max(since_ms, state.now_ms - state.queue.hold_ms(pending))
-    return open_ended_rows(state, since_ms, pending.queued.request_id)
+    return open_ended.rows_since(state, since_ms, pending.queued.request_id)
 
 
 def _within_rank(state: State, pending: PendingRequest, rows: Column) -> Column:
@@ -271,11 +281,11 @@ def _within_rank(state: State, pending: PendingRequest, rows: Column) -> Column:
 
 def _awaited_sets(state: State, pending: PendingRequest) -> Iterator[Column]:
     """Yield the rows to await in each search: those younger than one hold, then all `_awaitable_rows`."""
-    if state.allocations.timed_count == state.live_count():
+    if not open_ended.may_exist(state):
         return
     rows = _within_rank(state, pending, _awaitable_rows(state, pending))
     request_id = pending.queued.request_id
-    recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
+    recent = open_ended.rows_since(state, state.now_ms - state.queue.hold_ms(pending), request_id)
     recent = _within_rank(state, pending, recent)
     if 0 < len(recent) < len(rows):
         yield recent

@@ -14,6 +14,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.scheduler.backfill.open_ended import lacks_duration
 from raftalloc.core.scheduler.order.overtaking import started_later
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -36,7 +37,7 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     columns = state.allocations.table.columns
     # Select those without an end time. A victim has a deadline instead, but is included because the
     # search does not always count on it.
-    may_enable: Mask = columns["ends_ms"][rows] == 0
+    may_enable = lacks_duration(state, rows)
     ending = rows[may_enable]
     if not len(ending):
         return may_enable
@@ -77,7 +78,7 @@ def _providers_suffice(
 
 def _is_open_ended(state: State, rows: Column) -> Mask:
     columns = state.allocations.table.columns
-    is_open: Mask = (columns["ends_ms"][rows] == 0) & (columns["preempt_ms"][rows] == 0)
+    is_open: Mask = lacks_duration(state, rows) & (columns["preempt_ms"][rows] == 0)
     return is_open
 
 

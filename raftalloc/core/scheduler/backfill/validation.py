@@ -17,6 +17,7 @@ from raftalloc.core.model.events import Event, PromiseDropped, Queued
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.backfill.open_ended import free_once_released
 from raftalloc.core.scheduler.feasibility import (
     compile_pending,
 )
@@ -156,7 +157,11 @@ def _will_have_capacity(state: State, planned: PlannedStart, node_id: str, row: 
             state, row, at_ms, victims=planned.kind.is_claim
         )
         for kind, amount in planned.amounts[node_id].items():
-            if free.item(state.kinds.column(kind)) < amount:
+            column = state.kinds.column(kind)
+            available = free.item(column)
+            if available < amount and kind in event.spare_kinds:
+                available = free_once_released(state, row, at_ms).item(column)
+            if available < amount:
                 return False
         for device, units in planned.devices.get(node_id, {}).items():
             if device_free.item(device) < units:

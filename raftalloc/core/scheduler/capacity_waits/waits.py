@@ -35,6 +35,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.reservations import placement_ids
 from raftalloc.core.placement.timeline import release_times
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
+from raftalloc.core.scheduler.backfill.open_ended import has_ignored_end
 from raftalloc.core.scheduler.order.ranking import outranks_wait
 from raftalloc.core.state.queue.plans import PlannedStart, kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -217,7 +218,9 @@ def expected_to_end(state: State, horizon_ms: int, until_ms: int) -> Column:
     # An allocation in a reservation returns its capacity to that reservation.
     rows = rows[columns["reservation_id"][rows] == 0]
     ends = release_times(state, rows, victims=True)
-    is_young = (ends == FOREVER_MS) & (state.now_ms - columns["granted_ms"][rows] < horizon_ms)
+    endless = has_ignored_end(state, rows)
+    is_open_ended = release_times(state, rows, victims=True, endless=endless) == FOREVER_MS
+    is_young = is_open_ended & (state.now_ms - columns["granted_ms"][rows] < horizon_ms)
     ends_in_time = ends < min(state.now_ms + horizon_ms, until_ms)
     expected: Column = rows[is_young | ends_in_time]
     return expected

@@ -11,7 +11,7 @@ minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from raftalloc.core import work
@@ -19,6 +19,7 @@ from raftalloc.core.model.events import (
     Queued,
 )
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.scheduler.backfill.spare_access import BucketAccess, loosest_plans
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     try_start,
@@ -46,6 +47,7 @@ class _Cursor:
         shortest_ms: The shortest duration blocked so far.
         is_open_ended_blocked: Whether a request without a duration has been blocked.
         follows_turns: Whether the bucket has several agents, so that any grant can reorder it.
+        shortest_by_access: `shortest_ms` for each `BucketAccess.key`, if plans have spare kinds.
     """
 
     bucket: QueueBucket
@@ -54,6 +56,7 @@ class _Cursor:
     shortest_ms: int
     is_open_ended_blocked: bool = False
     follows_turns: bool = False
+    shortest_by_access: dict[tuple[int, ...], int] = field(default_factory=dict)
 
 
 class BucketCursors:
@@ -85,10 +88,12 @@ class BucketCursors:
                 return bucket_blocker
             cursor = self._new_cursor(bucket, queued)
             self._cursors[bucket.slot] = cursor
+        access = BucketAccess(self._state, queued)
         if blocker is not None:
+            cursor.shortest_by_access[access.key(queued)] = queued.duration_ms
             cursor.shortest_ms = min(cursor.shortest_ms, _duration_ms(queued))
             cursor.is_open_ended_blocked |= not queued.duration_ms
-        return self._next_shorter(cursor)
+        return self._next_shorter(cursor, access)
 
     def reset(self) -> None:
         """Point every bucket back at its first request."""
@@ -130,7 +135,9 @@ class BucketCursors:
             # Another request here has a claim on what its victims free. It may use that capacity, but
             # the probe may not, so the probe would prove nothing.
             return None
-        probe = try_start(state, replace(queued, duration_ms=1), demand)
+        probe = try_start(
+            state, replace(queued, duration_ms=1), demand, loosest_plans(state, queued)
+        )
         if not isinstance(probe, Blocked):
             return None
         has_same_cause = (
@@ -151,7 +158,7 @@ class BucketCursors:
             bucket, queued.request_id, remaining, _FOREVER + 1, follows_turns=bucket.is_shared
         )
 
-    def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
+    def _next_shorter(self, cursor: _Cursor, access: BucketAccess) -> Blocked | None:
         """Move to the next request that may fit, or return a blocker at the end of the bucket."""
         state = self._state
         requests = state.queue.requests
@@ -164,11 +171,17 @@ class BucketCursors:
                 _duration_ms(queued) < cursor.shortest_ms
                 or request_id in claims
                 or (not cursor.is_open_ended_blocked and imposed_end.applies(state, queued))
+                or (access.matters and _has_better_access(cursor, access, queued))
             ):
                 cursor.request_id = request_id
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)
                 return None
         return _NO_SINGLE_BLOCKER
+
+
+def _has_better_access(cursor: _Cursor, access: BucketAccess, queued: Queued) -> bool:
+    """Return whether a request may get spare kinds that plans kept from the blocked ones."""
+    return queued.duration_ms < cursor.shortest_by_access.get(access.key(queued), _FOREVER)
 
 
 def _duration_ms(queued: Queued) -> int:

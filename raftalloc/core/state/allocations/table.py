@@ -197,12 +197,6 @@ class AllocationTable:
         """
         return earlier_deadline(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
 
-    def known_ends(self) -> Column:
-        """Return `known_end_ms` for every row that was ever used, with 0 for a free one."""
-        columns = self.table.columns
-        end = self.table.high_water
-        return _earlier_deadlines(columns["ends_ms"][:end], columns["preempt_ms"][:end])
-
     def renew_batch(self, rows: Column, expires_ms: Column) -> None:
         """Set lease expiry times, which must not be earlier than the current ones."""
         self.table.before_write(rows)
@@ -441,13 +435,6 @@ class AllocationTable:
         )
         suppliers = self.table.columns["suppliers"][part_rows, positions]
         self.supplier_index.rebuild(part_rows, positions, suppliers)
-
-
-def _earlier_deadlines(a_ms: Column, b_ms: Column) -> Column:
-    """Apply `earlier_deadline` elementwise."""
-    minimum: Column = np.minimum(a_ms, b_ms)
-    # If either is 0, the maximum is the other one.
-    return np.where(minimum > 0, minimum, np.maximum(a_ms, b_ms))
 
 
 def pack_devices(devices: Iterable[int]) -> int:

@@ -391,11 +391,13 @@ class Queue:
         earned = (now_ms - pending.queued_ms) // self.settings.ageing_ms
         return max(pending.level, min(earned, max_level))
 
+    def interval_ms(self) -> int:
+        """Return the ageing interval, or the default one if ageing is off."""
+        return self.settings.ageing_ms or QueueSet().ageing_ms
+
     def hold_ms(self, pending: PendingRequest) -> int:
         """Return how long a request's next hold waits for open-ended allocations."""
-        # With ageing turned off, use the default interval.
-        interval_ms = self.settings.ageing_ms or QueueSet().ageing_ms
-        return (HOLD_INTERVALS * interval_ms) << pending.expired_holds
+        return (HOLD_INTERVALS * self.interval_ms()) << pending.expired_holds
 
     def search_due_ms(self, pending: PendingRequest) -> int:
         """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""

@@ -54,6 +54,7 @@ class PlannedStarts:
         unchecked: Requests whose plan may have become invalid, as when a supplier changed.
             `scheduler.backfill.validation` checks them. Derived.
         claims: Requests whose plan is a claim. Derived.
+        with_spare_kinds: Requests whose plan has spare kinds. Derived.
         version: Incremented on every change. Derived.
         dropped_count: Incremented when a plan is dropped or replaced. Derived.
     """
@@ -62,6 +63,7 @@ class PlannedStarts:
         self.by_id: dict[int, PlannedStart] = {}
         self.unchecked: dict[int, None] = {}
         self.claims: dict[int, None] = {}
+        self.with_spare_kinds: dict[int, None] = {}
         self.version = 0
         self.dropped_count = 0
         self._by_supplier: dict[str, dict[int, None]] = {}
@@ -73,6 +75,8 @@ class PlannedStarts:
         self.by_id[event.request_id] = plan
         if plan.kind.is_claim:
             self.claims[event.request_id] = None
+        if event.spare_kinds:
+            self.with_spare_kinds[event.request_id] = None
         for node_id in plan.amounts:
             self._by_supplier.setdefault(node_id, {})[event.request_id] = None
 
@@ -83,6 +87,7 @@ class PlannedStarts:
         self.version += 1
         self.unchecked.pop(request_id, None)
         self.claims.pop(request_id, None)
+        self.with_spare_kinds.pop(request_id, None)
         for node_id in plan.amounts if plan else ():
             self._unindex(node_id, request_id)
         return plan

@@ -150,12 +150,16 @@ def kind_of_wait(wait: CapacityAwaited) -> PlanKind:
 
 @dataclass(frozen=True, slots=True)
 class PlannedStart:
-    """A plan with its totals: `amounts[supplier ID][resource kind]` and `devices[node ID][device]`."""
+    """A plan with its totals: `amounts[supplier ID][resource kind]` and `devices[node ID][device]`.
+
+    A view for one request may leave out `omitted_kinds`, of which it keeps neither capacity nor quota.
+    """
 
     kind: PlanKind
     event: Promised
     amounts: dict[str, dict[str, int]]
     devices: dict[str, dict[int, int]]
+    omitted_kinds: tuple[str, ...] = ()
 
     @property
     def last_start_ms(self) -> int:

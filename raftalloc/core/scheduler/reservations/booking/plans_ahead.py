@@ -30,6 +30,9 @@ from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import DISTANT_MS
 from raftalloc.core.state.root import State
 
+LATE_START_MS = 60_000
+"""The time left free after a planned run. A late timer or an election would otherwise cost it its turn."""
+
 
 class PlansAhead:
     """The plans and wait holds that a reservation must respect.
@@ -74,13 +77,23 @@ class PlansAhead:
     def _until_ms(self, plan: PlannedStart) -> int:
         """Return the time until which a plan keeps reservations away."""
         if not self._is_in_backlog(self._state.queue.requests[plan.event.request_id]):
-            return _until_ms(self._state, plan)
+            return self._with_slack(_until_ms(self._state, plan))
         # Without a duration, or behind work that has none, it needs the capacity indefinitely.
-        return plan.event.end_ms if plan.event.end_ms and not plan.kind.expires else FOREVER_MS
+        has_end = plan.event.end_ms and not plan.kind.expires
+        return self._with_slack(plan.event.end_ms) if has_end else FOREVER_MS
+
+    @property
+    def _closed_until_ms(self) -> int:
+        return self._with_slack(self._backlog.closed_until_ms)
+
+    def _with_slack(self, end_ms: int) -> int:
+        if end_ms and self._state.rules.open_ended_plans:
+            return min(end_ms + LATE_START_MS, FOREVER_MS)
+        return end_ms
 
     def ends_ms(self) -> list[int]:
         """Return the distinct times at which a plan stops mattering, in ascending order."""
-        ends = [*map(self._until_ms, self._plans), self._backlog.closed_until_ms]
+        ends = [*map(self._until_ms, self._plans), self._closed_until_ms]
         return sorted(dict.fromkeys(ends + [hold.event.end_ms for hold in self._wait_holds]))
 
     def subtract_from(self, capacity: FreeCapacity, start_ms: int, end_ms: int) -> FreeCapacity:
@@ -89,7 +102,7 @@ class PlansAhead:
             subtract_plan(self._state, plan, capacity.free, capacity.device_free)
         # `subtract_plans` itself skips the wait holds outside the window.
         waits.subtract_plans(self._state, capacity, self._wait_holds, start_ms, end_ms)
-        if start_ms < self._backlog.closed_until_ms:
+        if start_ms < self._closed_until_ms:
             self._backlog.close_suppliers(capacity)
         return capacity
 

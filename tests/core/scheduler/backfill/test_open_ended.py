@@ -1,0 +1,74 @@
+"""A distant window changes no wait today, and a late timer costs no turn."""
+
+import pytest
+
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, Drain, Tick
+from raftalloc.core.model.events import Granted
+from raftalloc.core.model.records import DONE
+from tests.core.support.commands import allocate, node, provider, quota, reserve
+from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
+
+LATER = {"start_ms": 5 * DAY, "duration_ms": HOUR}
+WINDOWS = {
+    "node maintenance": Drain("n", **LATER),
+    "provider maintenance": Drain("db", **LATER),
+    "node reservation": reserve("r", cpu=8, **LATER),
+    "partial reservation": reserve("r", cpu=5, **LATER),
+    "provider reservation": reserve("r", db_connections=10, **LATER),
+}
+FLEET = node("n", ("A",) * 8, cpu=8), provider("db", db_connections=10)
+# The lease stands for an agent that releases after a time that it did not declare.
+TASK = {"cpu": 1, "db_connections": 1, "lease_ttl_ms": 16 * MINUTE, "wait_ms": DAY}
+
+
+def waits_beside_backlog(*setup, priority=CRITICAL, **task):
+    """Return the waits of two large requests, beside a backlog of staggered LOW tasks."""
+    harness = Harness(*FLEET, replicas=None)
+    for command in setup:
+        assert harness.submit(command).status == DONE
+    for _ in range(8):
+        harness.submit(allocate(priority=LOW, **TASK, **task))
+        harness.advance(2 * MINUTE - SECOND)
+    for cpu in (6, 7):
+        harness.submit(allocate("large", agent_type="a", priority=priority, **TASK | {"cpu": cpu}))
+    harness.submit(*[allocate(priority=LOW, **TASK, **task)] * 60)
+    harness.advance(90 * MINUTE)
+    return [each.waited_ms for each in harness.events(Granted) if each.agent_id == "large"]
+
+
+@pytest.mark.parametrize("priority", [CRITICAL, LOW])
+@pytest.mark.parametrize("window", WINDOWS)
+def test_distant_window_changes_no_wait(window, priority):
+    without = waits_beside_backlog(priority=priority)
+    assert len(without) == 2
+    assert waits_beside_backlog(WINDOWS[window], priority=priority) == without
+
+
+def test_distant_booking_of_quota_changes_no_wait():
+    setup = node("m", cpu=64), quota("a", cpu=8)
+    without = waits_beside_backlog(*setup)
+    assert len(without) == 2
+    assert waits_beside_backlog(*setup, reserve(cpu=8, **LATER)) == without
+
+
+@pytest.mark.parametrize("naming", [{}, {"reservation_id": 1}])
+def test_draws_from_a_long_window_do_not_starve_a_request_for_their_unreserved_kinds(naming):
+    booking = reserve(gpu=8000, start_ms=0, duration_ms=5 * DAY, shared_with=("a",))
+    assert waits_beside_backlog(booking, gpu=1000, **naming) == waits_beside_backlog(gpu=1000)
+
+
+def test_grant_still_shows_its_imposed_end():
+    harness = Harness(*FLEET, WINDOWS["provider maintenance"], allocate(**TASK))
+    assert harness.values(Granted, "ends_ms") == [5 * DAY]
+
+
+@pytest.mark.parametrize("late_ms", [1, 10 * SECOND])
+@pytest.mark.parametrize("count", [1, 3])
+def test_late_timers_cost_no_turn_against_a_lower_booking(late_ms, count):
+    harness = Harness(node("n", cpu=8), allocate(cpu=8, duration_ms=2 * SECOND))
+    harness.submit(*[allocate(cpu=8, priority=HIGH, duration_ms=HOUR, wait_ms=9 * DAY)] * count)
+    booking = reserve("r", cpu=8, priority=LOW, start_ms=0, duration_ms=2 * DAY, earliest=True)
+    assert harness.submit(booking).status == DONE
+    for _ in range(count):
+        harness.submit_at(harness.events(Granted)[-1].ends_ms + late_ms, Tick())
+    assert len(harness.events(Granted)) == 1 + count
