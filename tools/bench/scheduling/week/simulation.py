@@ -1,7 +1,10 @@
 """Run the agents against the state machine in simulated time, through the server's request conversion.
 
 Agents act on whole minutes, ignore notices, and start a task again if the cluster ends it. Timers fire a few
-milliseconds after a half minute. That also keeps the cost of the victim searches under rules 5 bearable.
+milliseconds after a half minute.
+
+Rules 5 repeat each failed victim search every 15 seconds, which would take minutes to simulate. So while
+ticks only repeat searches, they come every `IDLE_TICK_MS`. The count of such searches is then a lower bound.
 """
 
 from __future__ import annotations
@@ -33,8 +36,9 @@ from tools.bench.scheduling.week.workload import NIGHTLY_DRAW, WEEK_MS, Task
 CONFIG: Final = Path(__file__).parent / "config" / "fleet.yaml"
 START_MS: Final = 20_000 * DAY_MS
 TICK_MS: Final = 30_000
+IDLE_TICK_MS: Final = 20 * MINUTE_MS
 LATE_MS: Final = 5
-BACKLOG_DEPTH: Final = 4
+BACKLOG_DEPTH: Final = 2
 
 
 @dataclass(frozen=True)
@@ -59,6 +63,7 @@ class Week:
         self.estimates = Estimates(scenario.estimate_every)
         self._scenario = scenario
         self._now_ms = START_MS
+        self._tick_ms = TICK_MS
         self._agenda: list[tuple[int, int, Callable[[], object]]] = []
         self._sequence = count()
         self._backlog = workload.backlog(scenario.seed)
@@ -79,7 +84,7 @@ class Week:
         self._after(self._scenario.span_ms, partial(self._apply, commands.Tick()))
         while self._agenda and self._agenda[0][0] <= end_ms:
             due_ms = machine.next_due_ms(self.state) or end_ms
-            tick_ms = due_ms + (LATE_MS - due_ms) % TICK_MS
+            tick_ms = due_ms + (LATE_MS - due_ms) % self._tick_ms
             self._now_ms = max(self._now_ms, min(tick_ms, self._agenda[0][0]))
             if tick_ms < self._agenda[0][0]:
                 self._apply(commands.Tick())
@@ -96,7 +101,13 @@ class Week:
         entry = commands.Entry(self._now_ms, "bench", (commands.CommandEnvelope(command),))
         applied = machine.apply(self.state, entry, self.state.index + 1)
         batch = [record.event for record in applied.events]
+        idle_searches = self.ledger.idle_searches
         self.ledger.record(self._now_ms, batch)
+        is_idle = bool(batch) and all(isinstance(event, events.Sought) for event in batch)
+        is_polling = is_idle and self.ledger.idle_searches > idle_searches
+        self._tick_ms = (
+            IDLE_TICK_MS if is_polling and not self.state.allocations.victims else TICK_MS
+        )
         self.estimates.record(self.state, entry, applied)
         for event in batch:
             if isinstance(event, events.Granted):
@@ -126,7 +137,7 @@ class Week:
             cron="0 22 * * *",
         )
         series_id = self._require(series)
-        nights_ms = range(22 * HOUR_MS, 2 * WEEK_MS, DAY_MS)
+        nights_ms = range(22 * HOUR_MS, WEEK_MS, DAY_MS)
         self._require(ExtendSeries(series_id, tuple(START_MS + each for each in nights_ms)))
         for night_ms in nights_ms:
             self._after(night_ms + MINUTE_MS, partial(self._submit, NIGHTLY_DRAW))

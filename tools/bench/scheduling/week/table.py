@@ -20,7 +20,7 @@ from tools.bench.scheduling.week.workload import AGENT_TYPES, tidy_id
 
 Row = tuple[str, float, str]
 """A label, a value and its unit."""
-ESTIMATE_EVERY: Final = 40
+ESTIMATE_EVERY: Final = 25
 _CORE_HOUR: Final = 1000 * HOUR_MS
 
 
