@@ -140,7 +140,7 @@ class ResourceRequest:
             and "forever" wait until the request is granted.
         lease_ttl: Lease lifetime, at least 0.1 s; 0 means no lease. The manager renews the lease
             three times per TTL.
-        agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`, or else
+        agent_type: Quota to charge. Defaults to `agent_id` without its generated ending, or else
             to the longest configured type that prefixes it.
         gpu_models: Acceptable GPU models; empty accepts any.
         constraints: Up to 16 node attribute requirements: `Constraint`s, selectors such as

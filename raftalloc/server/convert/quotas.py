@@ -553,6 +553,26 @@ def _kind_usages(record: records.Quota) -> Iterator[quotas_pb2.QuotaUsage.Kind]:
         )
 
 
+def usage_for_agent(usage: quotas_pb2.QuotaUsage, agent_id: str) -> quotas_pb2.QuotaUsage:
+    """Present a type's amounts as an implicit quota that is named after one of its agents.
+
+    Clients read a quota before they change it, and must not take the type's settings for the agent's.
+    """
+    implicit = quotas_pb2.QuotaUsage(
+        agent_type=agent_id,
+        parent=requests.DEFAULT_QUOTA,
+        implicit=True,
+        weight=commands.WEIGHT_ONE,
+        kinds=usage.kinds,
+        allocations_count=usage.allocations_count,
+        share_millionths=usage.share_millionths,
+    )
+    for kind in implicit.kinds:
+        kind.ClearField("limited")
+        kind.ClearField("limit")
+    return implicit
+
+
 def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
     work.spend(100)
     message = quotas_pb2.QuotaUsage(

@@ -26,6 +26,7 @@ from raftalloc.core.model.reservation_templates import (
     ON_WORKFLOW_START,
     FireTrigger,
 )
+from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.query import reservations as views
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest
@@ -55,7 +56,8 @@ def match_quota(
     """Convert a reservation, and choose its quota among those to which the caller is confined."""
     parsed = parse_reserve(request)
     command = match_agent_type(state, parsed, request.agent_type, within)
-    if within and command.shared_with and not request.shared_with:
+    follows_match = within or state.rules_version >= RULES_6
+    if follows_match and command.shared_with and not request.shared_with:
         return replace(command, shared_with=(command.agent_type,))
     return command
 

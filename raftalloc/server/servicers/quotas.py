@@ -12,6 +12,7 @@ from raftalloc.core.fairshare.entitlement import entitlements
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import agent_usage, views
+from raftalloc.core.quota.agent_types import merged_type
 from raftalloc.core.quota.spending import qualify_workflow
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server import validation
@@ -66,11 +67,15 @@ class QuotasServicer:
         self, request: quotas_pb2.GetQuotaUsageRequest, call: Call
     ) -> quotas_pb2.GetQuotaUsageResponse:
         name = validation.required_name("agent_type", request.agent_type)
-        quota = views.quota(self._engine.state, name)
-        if quota is None or not call.scope.covers(self._engine.state, name):
+        state = self._engine.state
+        quota = views.quota(state, name) or views.quota(state, merged_type(state, name))
+        if quota is None or not call.scope.covers(state, quota.name):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
+        usage = quotas.usage_to_proto(quota)
+        if quota.name != name:
+            usage = quotas.usage_for_agent(usage, name)
         response = quotas_pb2.GetQuotaUsageResponse(
-            quota=quotas.usage_to_proto(quota), defaults=self._defaults, index=self._engine.index
+            quota=usage, defaults=self._defaults, index=self._engine.index
         )
         await self._add_outlook([response.quota], call)
         return response

@@ -1,0 +1,134 @@
+"""Generated agent IDs are charged to their type."""
+
+import pytest
+
+from raftalloc.api.v1 import allocator_pb2, quotas_pb2, reservations_pb2
+from raftalloc.client.stubs.quotas import prepare_update
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.model.rules import RULES_5, RULES_6
+from raftalloc.core.quota.agent_types import other_matches
+from raftalloc.errors import Rejected
+from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.server.convert.reservations import match_quota
+from tests.core.support.commands import quota
+from tests.core.support.harness import Harness
+from tests.server.auth.support import apply, run, two_tenants
+
+POD = "policy-analyzer-7d9f8b6c5-x2k4p"
+UUID = "123e4567-e89b-42d3-a456-426614174000"
+ENDINGS = {
+    "Deployment": "-7d9f8b6c5-x2k4p",
+    "Deployment without digits": "-bcdfbcdfb-xzkqp",
+    "process in a pod": "-7d9f8b6c5-x2k4p_7",
+    "truncated pod": "-7d9fx2k4p",
+    "StatefulSet": "-299",
+    "process in a StatefulSet": "-3-48213",
+    "Job or DaemonSet": "-qwrtz",
+    "indexed Job": "-3-x2k4p",
+    "CronJob": "-29123010-x2k4p",
+    "UUID": f"_{UUID}",
+    "upper-case UUID": f".{UUID.upper()}",
+    "hex UUID": f"-{UUID.replace('-', '')}",
+    "ULID": "-01ARZ3NDEKTSV4RRFFQ69G5FAV",
+    "commit": "-3fa9c01",
+    "hash without digits": "_fadebcab",
+    "process": ".48213",
+    "host and process": "-ip-10-0-1-23-48213",
+    "date": "-2026-03-01",
+    "time": "-20260301T101500Z",
+}
+
+
+def state_with(*names, rules=RULES_6):
+    return Harness(*map(quota, names), rules=rules, replicas=None).state
+
+
+def request(agent_id, **fields):
+    return allocator_pb2.AllocateRequest(agent_id=agent_id, resources={"cpu": 8000}, **fields)
+
+
+def convert(state, agent_id, within=(), **fields):
+    return RequestCache(BEST_FIT).at(state, within).parse_command(request(agent_id, **fields))
+
+
+@pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
+def test_generated_ending_is_dropped(ending):
+    assert convert(state_with(), f"data-processor{ending}").agent_type == "data_processor"
+
+
+@pytest.mark.parametrize(
+    "agent_id",
+    ["risk-eu", "api-v2", "train-a100", "gpt-4o", "llama-3.1", "sync-s3", "proxy-https", "etl-mssql",
+     "api-facade", "hash-sha256", "web-batch", "agent7", "cli", "cli-alice", "default-1", "root-0"],
+)  # fmt: skip
+def test_chosen_name_is_kept(agent_id):
+    assert convert(state_with(), agent_id).agent_type == agent_id
+
+
+@pytest.mark.parametrize(
+    ("agent_id", "configured", "expected"),
+    [
+        ("mcp_48213", (), "mcp"),
+        ("my-agent_01", (), "my-agent"),
+        ("tenant-2-0", (), "tenant_2"),
+        ("tenant_2_48213", (), "tenant_2"),
+        ("tenant-2-7d9f8b6c5-x2k4p", (), "tenant_2"),
+        (UUID, (), "unnamed"),
+        ("3fa9c01b2e44", (), "unnamed"),
+        (POD, ("policy_analyzer",), "policy_analyzer"),
+        (POD, ("policy_analyzer", "policy"), "policy"),
+        (POD, ("policy_analyzer", "policy-analyzer"), "policy-analyzer"),
+        ("policy_analyzer_01", ("policy-analyzer",), "policy-analyzer"),
+        ("policy-analyzer-laptop-48213", ("policy_analyzer",), "policy_analyzer"),
+        ("eu-risk-team-0", ("eu-risk_team",), "eu-risk_team"),
+        ("gpt-4", ("gpt-4",), "gpt-4"),
+    ],
+)
+def test_type_of_an_id(agent_id, configured, expected):
+    assert convert(state_with(*configured), agent_id).agent_type == expected
+
+
+def test_explicit_type_wins():
+    assert convert(state_with("policy_analyzer"), POD, agent_type="job-1").agent_type == "job-1"
+
+
+def test_rules_5_keep_the_whole_id():
+    assert convert(state_with("policy_analyzer", rules=RULES_5), POD).agent_type == POD
+
+
+@pytest.mark.parametrize("others", [(), ("policy_analyzer",)])
+def test_tenants_pod_stays_in_its_quota(others):
+    assert convert(state_with("risk", *others), POD, within=("risk",)).agent_type == "risk"
+
+
+def test_retry_is_recognized_after_the_rules_were_raised():
+    state = state_with()
+    assert convert(state_with(rules=RULES_5), POD) in other_matches(state, convert(state, POD))
+
+
+def test_standing_reservation_is_shared_with_the_pods_type():
+    standing = reservations_pb2.ReserveRequest(
+        agent_id=POD, workflow_id="w", resources={"cpu": 1}, standing=True
+    )
+    assert match_quota(state_with(), standing, ()).shared_with == ("policy_analyzer",)
+
+
+def test_pods_share_their_types_limit_and_can_look_up_its_usage():
+    async def scenario(harness):
+        risk, trading = await two_tenants(harness)
+        await apply(risk, "policy_analyzer", parent="risk", limits={"cpu": 8})
+        assert (await risk.allocator.allocate(request(POD))).HasField("granted")
+        second = await risk.allocator.allocate(request("policy-analyzer-7d9f8b6c5-m8zzt"))
+        assert second.rejected.code == "QUOTA_EXCEEDED"
+
+        lookup = quotas_pb2.GetQuotaUsageRequest(agent_type=POD)
+        (cores,) = (await risk.quotas.get_quota_usage(lookup)).quota.kinds
+        assert cores.used == 8000
+        with pytest.raises(Rejected):
+            await trading.quotas.get_quota_usage(lookup)
+
+        new_quota, _ = await prepare_update(risk.quotas, POD, {})
+        assert new_quota.name == POD
+        assert not new_quota.limits
+
+    run(scenario)
