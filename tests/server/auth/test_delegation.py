@@ -24,6 +24,7 @@ async def nominal_cores(harness):
     return {q.agent_type: kind.nominal / 1000 for q in listed for kind in q.kinds if kind.nominal}
 
 
+@pytest.mark.parametrize("rules", range(2, components.RULES_VERSION + 1), indirect=True)
 def test_child_cannot_lift_what_was_set_above(rules):
     async def scenario(harness):
         risk, _ = await two_tenants(harness)
