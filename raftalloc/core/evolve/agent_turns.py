@@ -19,10 +19,11 @@ def join(state: State, pending: PendingRequest) -> None:
         return
     is_waiting = (pending.queued.agent_type, pending.queued.agent_id) in state.queue.turns.waiting
     rival = state.queue.turns.sole_agent(pending.queued.agent_type)
+    rotated_all = agents.rotates_all(state)
     agent = _count_request(state, pending)
     if not is_waiting:
         agents.load_holdings(state, agent)
-        _update_rival(state, rival)
+        _update_rivals(state, rival, rotated_all=rotated_all)
     if update_turn(state, agent) and is_waiting:
         invalidation.on_reordered(state)
 
@@ -67,15 +68,21 @@ def leave(state: State, pending: PendingRequest) -> None:
         if not agent.kinds[kind]:
             del agent.kinds[kind]
     if not agent.kinds:
+        rotated_all = agents.rotates_all(state)
         state.queue.turns.remove(agent)
-        _update_rival(state, state.queue.turns.sole_agent(pending.queued.agent_type))
+        rival = state.queue.turns.sole_agent(pending.queued.agent_type)
+        _update_rivals(state, rival, rotated_all=rotated_all)
     elif len(agent.kinds) < kind_count and update_turn(state, agent):
         invalidation.on_reordered(state)
 
 
-def _update_rival(state: State, rival: WaitingAgent | None) -> None:
-    """Rank an agent that has begun or ceased to wait alone for its type."""
-    if rival is not None and update_turn(state, rival):
+def _update_rivals(state: State, rival: WaitingAgent | None, *, rotated_all: bool) -> None:
+    """Rank an agent that has begun or ceased to wait alone for its type, or all if that affects them."""
+    affected: Collection[WaitingAgent] = [rival] if rival else []
+    if agents.rotates_all(state) != rotated_all:
+        affected = state.queue.turns.waiting.values()
+    changed = [update_turn(state, agent) for agent in work.counted(affected, 3)]
+    if any(changed):
         invalidation.on_reordered(state)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import contested, nominal
-from raftalloc.core.fairshare.drf import affected_requests, ranking_quota
+from raftalloc.core.fairshare.drf import affected_requests, depends_on_all_usage, ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_group
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
@@ -239,7 +239,7 @@ def on_capacity_charged(
 
 def _on_pools_charged(state: State, suppliers: Iterable[int]) -> None:
     """Handle a change to the usage of dedicated pools, which need not be that of their owners."""
-    for supplier in suppliers if state.rules.contested_shares else ():
+    for supplier in suppliers:
         if supplier >= 0 and (owners := contested.pool_owners(state, supplier)):
             state.caches.shares.invalidate(owners)
             on_order_changed(state)
@@ -250,6 +250,12 @@ def on_quota_charged(state: State, quota: int, sign: int) -> None:
     state.caches.shares.invalidate(list(state.quotas.chain(quota)))
     if sign < 0:
         _wake_quota(state, quota)
+
+
+def on_drawn(state: State) -> None:
+    """Handle a draw that starts or ends. It changes the share of the reservation's quota, whoever draws."""
+    if state.rules.contended_order:
+        on_reordered(state)
 
 
 def on_agent_charge_transferred(state: State) -> None:
@@ -487,7 +493,7 @@ def _may_reorder(state: State, quota: int) -> bool:
     buckets = state.queue.buckets
     if not state.rules.exact_wakeups or queue.settings.reclaim != NO_RECLAIM:
         return True  # See `fastpath.wakeup_guard` and `scheduler.backfill.precedence`.
-    if not queue.uses_shares() or queue.uses_fair_tree():
+    if not queue.uses_shares() or depends_on_all_usage(state):
         return queue.uses_shares()
     top = ranking_quota(state, quotas.names[quota])
     if is_group(state, top):

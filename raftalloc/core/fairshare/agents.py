@@ -5,6 +5,10 @@ any kind that it waits for. Among equals, the one whose last grant is oldest goe
 
 An agent that waits alone for its type has the first turn. Types with equal shares therefore keep the order
 of arrival. Otherwise every newcomer would pass the old requests, and outdate their plans.
+
+With the rule `contended_order`, an agent that begins to wait passes only the agent that was served last, so a
+stream of new IDs starves nobody. While any type has several waiting agents, the last grant also counts for
+those that wait alone, which would otherwise win every tie.
 """
 
 from __future__ import annotations
@@ -37,7 +41,20 @@ def rounded_total(state: State, kind: int) -> int:
 
 
 def compute_turn(state: State, agent: WaitingAgent) -> AgentTurn:
-    return turn_in_type(state, agent) if state.queue.turns.has_rival(agent.name) else FIRST_TURN
+    if state.queue.turns.has_rival(agent.name):
+        return turn_in_type(state, agent)
+    return (0, agent.served) if rotates_all(state) else FIRST_TURN
+
+
+def rotates_all(state: State) -> bool:
+    """Return whether the agents that wait alone for their types take turns too."""
+    turns = state.queue.turns
+    return len(turns.waiting) > len(turns.by_type) and state.rules.contended_order
+
+
+def newcomer_service(state: State) -> int:
+    """Return the earliest last service that an agent can have if it begins to wait now."""
+    return max(state.token - 1, 0) if state.rules.contended_order else 0
 
 
 def turn_in_type(state: State, agent: WaitingAgent) -> AgentTurn:
@@ -62,16 +79,17 @@ def turn_of(state: State, queued: Queued, *, is_in_type: bool = False) -> AgentT
     name = queued.agent_type, queued.agent_id
     if agent := turns.waiting.get(name):
         return turn_in_type(state, agent) if is_in_type else agent.turn
-    if not (is_in_type or turns.has_rival(name)):
+    if not (is_in_type or turns.has_rival(name) or rotates_all(state)):
         return FIRST_TURN
     agent = WaitingAgent(name, 0, turns.remembered.get(name, 0))
     agent.kinds = dict.fromkeys(requested_kinds(state, queued), 1)
     load_holdings(state, agent)
-    return turn_in_type(state, agent)
+    return turn_in_type(state, agent) if is_in_type else compute_turn(state, agent)
 
 
 def load_holdings(state: State, agent: WaitingAgent) -> None:
-    """Find the allocations of an agent that begins to wait."""
+    """Find the allocations and the last service of an agent that begins to wait."""
+    agent.served = max(agent.served, newcomer_service(state))
     type_number, id_number = map(state.strings.find, agent.name)
     if min(type_number, id_number) < 0:
         return  # The table stores interned strings, so no allocation has this agent.
@@ -86,7 +104,7 @@ def load_holdings(state: State, agent: WaitingAgent) -> None:
 
 
 def load_all_holdings(state: State, agents: Mapping[AgentName, WaitingAgent]) -> None:
-    """Do `load_holdings` for many agents in one pass over the allocations."""
+    """Find the allocations of many agents that already wait, in one pass."""
     columns = state.allocations.table.columns
     rows = state.charged_rows(state.allocations.live_rows())
     work.spend(len(rows) // 10)

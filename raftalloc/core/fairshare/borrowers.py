@@ -119,7 +119,7 @@ class BorrowingOverlay:
         lender = row if is_direct else self._state.quotas.parents[row]
         kinds = self._state.kinds.supplied_columns()
         over = [(kind, amount) for kind in kinds if (amount := self.borrowed(position, kind)) > 0]
-        if over and self._state.rules.contested_shares:
+        if over:
             over = self._select_contested(position, over)
         return max_share(
             (amount * WEIGHT_ONE, (self._potential(lender, kind) or amount) * weight)

@@ -1,13 +1,15 @@
 """Select the holdings that count towards a quota's share: those that it takes from other quotas.
 
-Three things do not count:
+Four things do not count:
 
 - a kind that no quota outside the subtree holds or requests, unless the subtree is the only active one;
+- what its open reservations have not granted, which would otherwise rank their own draws last;
 - what is in use in the pools that are dedicated to that subtree alone; and
 - usage within the nominal quota. A pool's usage is part of that, as it is for borrowing and reclaim.
 
 The first makes a share depend on other quotas. `refresh` notices when that changes any share.
-Without the rule `contested_shares`, everything counts.
+
+Without the rule `contested_shares`, `refresh` takes every kind as contested, and no pool has an owner.
 """
 
 from __future__ import annotations
@@ -20,13 +22,16 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare import rules5
 from raftalloc.core.fairshare.hierarchy import historical_usage, is_group, ranking_path, top_rows
-from raftalloc.core.fairshare.nominal import nominal_amounts
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import GPU_COLUMN, KINDS_MAX
 from raftalloc.core.state.quotas.shares import DedicatedPools, ShareCache, SoleUsers
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.quotas.usage_history import Amounts
 from raftalloc.core.state.root import State
+
+_ALL_CONTESTED: SoleUsers = dict.fromkeys(range(KINDS_MAX), ())
 
 
 def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
@@ -40,22 +45,29 @@ def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
     # Most kinds have no sole user.
     kinds = (kind for kind in usage if by_kind.get(kind) == () or counts_kind(state, row, kind))
     counted = {kind: usage[kind] for kind in kinds}
-    if row < 0 or not (state.pools.by_tenant or state.quotas.lending.active):
+    quotas = state.quotas
+    if not (state.pools.by_tenant or quotas.lending.active or state.reservations.by_id):
         return counted
-    exempt = np.maximum(pool_usage(state, row), _covered_by_nominal(state, row))
+    exempt = (_exempt_usage if state.rules.contended_order else rules5.exempt_usage)(state, row)
+    if row >= 0 and state.pools.by_tenant:
+        exempt = np.maximum(pool_usage(state, row), exempt)
     left = {kind: amount - unit * exempt.item(kind) for kind, amount in counted.items()}
     return {kind: amount for kind, amount in left.items() if amount > 0}
 
 
-def _covered_by_nominal(state: State, row: int) -> Column:
-    """Return the usage up to which a subtree borrows nothing, by kind column."""
+def _exempt_usage(state: State, row: int) -> Column:
+    """Return what open reservations have not granted, plus the usage that borrows nothing, by kind column."""
     quotas = state.quotas
-    kinds = len(state.kinds)
-    if not quotas.lending.active:
-        return np.zeros(kinds, np.int64)
-    private_usage = quotas.used[row] + quotas.held[row] - quotas.lending.load[row]
-    covered: Column = nominal_amounts(state, np.array([row]))[0] + private_usage[:kinds]
-    return covered
+    exempt: Column = quotas.held[max(row, ~row)]
+    if row < 0:
+        exempt = exempt - quotas.held[list(quotas.child_rows.get(~row, ()))].sum(axis=0)
+    elif quotas.lending.active:
+        nominal, load = quotas.lending.quota[row], quotas.lending.load[row]
+        private_usage = quotas.used[row] + quotas.held[row] - load
+        exempt = exempt + nominal + private_usage
+        if not nominal[GPU_COLUMN]:  # The nominal of a model covers only cards of that model.
+            exempt[GPU_COLUMN] += np.minimum(nominal, load)[list(state.kinds.models)].sum()
+    return exempt[: len(state.kinds)]
 
 
 # Kinds
@@ -85,7 +97,11 @@ def sole_users(state: State) -> SoleUsers:
 def refresh(state: State) -> None:
     """Find the sole users again, and drop the cached shares if they differ."""
     cache = state.caches.shares
-    found = _find_sole_users(state) if state.rules.contested_shares else {}
+    if not state.rules.contested_shares:
+        cache.sole_users = _ALL_CONTESTED
+        cache.is_contest_stale = False
+        return
+    found = _find_sole_users(state)
     history = _uncontested_history(state, found)
     if history != cache.uncontested_history or changes_shares(state, cache.sole_users, found):
         cache.clear()
@@ -97,7 +113,7 @@ def refresh(state: State) -> None:
 
 def _uncontested_history(state: State, by_kind: SoleUsers) -> Amounts:
     """Return the cluster's past usage of the kinds for which `counts_kind` reads it."""
-    if not (state.quotas.history.enabled and state.rules.contested_shares):
+    if not state.quotas.history.enabled:
         return {}
     everyone, _ = historical_usage(state, state.quotas.row(ROOT))
     return {kind: amount for kind, amount in everyone.items() if by_kind.get(kind) != ()}
@@ -188,8 +204,6 @@ def _positions(state: State, row: int) -> tuple[int, ...]:
 
 def assuming_request(state: State, queued: Queued) -> State:
     """Return a state in which a new request's kinds count as requested. Use it only to compute shares."""
-    if not state.rules.contested_shares:
-        return state
     current = sole_users(state)
     changed = {}
     for name, _ in queued.mean_demand():
@@ -231,7 +245,8 @@ def dedicated_pools(state: State) -> DedicatedPools:
     cache = state.caches.shares
     if cache.pools is None:
         cache.pools = DedicatedPools()
-        for pool in work.counted(state.pools.by_name.values(), 5):
+        pools = state.pools.by_name if state.rules.contested_shares else {}
+        for pool in work.counted(pools.values(), 5):
             paths = [_positions(state, state.quotas.row(name)) for name in pool.dedicated_to]
             common = (
                 row for path in paths[:1] for row in path if all(row in each for each in paths)

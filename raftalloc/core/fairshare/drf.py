@@ -1,7 +1,7 @@
 """Hierarchical Dominant Resource Fairness (DRF; Ghodsi et al., NSDI'11, section 4).
 
-A quota's dominant share is the largest fraction of any fleet resource charged to its subtree (used,
-or held by open reservations), divided by its weight. Only the usage that `contested` selects counts.
+A quota's dominant share is the largest fraction of any fleet resource charged to its subtree,
+divided by its weight. Only the usage that `contested` selects counts.
 Agent types are compared level by level from the root.
 Children of `root` and `default` have one level, so plain DRF applies among them. Usage
 charged directly to a group counts as an extra child of weight 1.
@@ -35,7 +35,7 @@ from functools import cmp_to_key
 from itertools import accumulate, count, filterfalse
 
 from raftalloc.core import work
-from raftalloc.core.fairshare import contested, fair_tree
+from raftalloc.core.fairshare import contested, fair_tree, nominal
 from raftalloc.core.fairshare.hierarchy import (
     blended_unit,
     blended_usage,
@@ -141,9 +141,14 @@ def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
     return tuple(reversed(levels))
 
 
+def depends_on_all_usage(state: State) -> bool:
+    """Return whether any grant can change any rank. Under Fair Tree, it can create or break a tie."""
+    return state.queue.uses_fair_tree() or nominal.follows_free_capacity(state)
+
+
 def affected_requests(state: State, agent_type: str, request_ids: Iterable[int]) -> list[int]:
     """Return the pending requests, among those given, whose rank a grant to an agent type can change."""
-    if state.queue.uses_fair_tree():
+    if depends_on_all_usage(state):
         return list(request_ids)
     requests = state.queue.requests
     types = {request_id: requests[request_id].queued.agent_type for request_id in request_ids}
@@ -156,8 +161,8 @@ def affected_requests(state: State, agent_type: str, request_ids: Iterable[int])
 
 def ranking_quota(state: State, agent_type: str) -> int:
     """Return the quota outside of which no usage affects an agent type's rank, or -1."""
-    if state.queue.uses_fair_tree():
-        return state.quotas.row(ROOT)  # Any grant can create or break a tie.
+    if depends_on_all_usage(state):
+        return state.quotas.row(ROOT)
     row = state.quotas.row(agent_type)
     return list(ranking_path(state, row))[-1] if row >= 0 else -1
 

@@ -1,8 +1,7 @@
 """Rank the requests that are within a nominal quota before those that borrow.
 
-A request is within a quota's nominal if that has room for each requested kind of which it has any. Of
-the requested kinds that have a nominal anywhere, it must also have the dominant one: cores give no
-precedence on another team's GPUs.
+A request is within a quota's nominal if that has room for each requested kind of which it has any. It
+must also have the kind that the request is short of (`short_kinds`): idle cores give no precedence on GPUs.
 
 The nearer to the leaves that quota is, the earlier the request ranks, so a member's own nominal goes
 before what its siblings borrow from their parent. Then the quota that has used the least of its nominal
@@ -21,40 +20,40 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.fairshare.agents import takes_turns
 from raftalloc.core.fairshare.hierarchy import top_rows
+from raftalloc.core.fairshare.nominal_fit import FULL, Requests, nominal_amounts
+from raftalloc.core.fairshare.rules5 import DominantKinds
+from raftalloc.core.fairshare.short_kinds import ShortKinds
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quantities import GPU_COLUMN
+from raftalloc.core.state.queue.buckets import DRAW
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 
 BORROWS = 0
 """The rank of a request that is within no nominal quota. All others are negative."""
-_FULL = 1 << 20
-"""The scale of fractions of a nominal quota or of the fleet."""
 _CACHED_MAX = 4
 
 
 def ranks_by_nominal(state: State) -> bool:
     """Return whether nominal quotas may affect the queue order."""
+    return state.quotas.lending.active and takes_turns(state)
+
+
+def follows_free_capacity(state: State) -> bool:
+    """Return whether any quota's usage may change a rank, by changing which kind is short."""
     return (
-        state.quotas.lending.active and state.rules.contested_shares and state.queue.uses_shares()
+        ranks_by_nominal(state)
+        and state.rules.contended_order
+        and len(state.queue.buckets.requested) > 1
     )
-
-
-def nominal_amounts(state: State, rows: Column) -> Column:
-    """Return the (rows, kinds) nominal quotas. Those of GPU models stand in for a missing one of `gpu`."""
-    amounts: Column = state.quotas.lending.quota[rows, : len(state.kinds)]
-    if models := list(state.kinds.models):
-        gpus = amounts[:, GPU_COLUMN]
-        amounts[:, GPU_COLUMN] = np.where(gpus > 0, gpus, amounts[:, models].sum(axis=1))
-        amounts[:, models] = 0
-    return amounts
 
 
 def slot_ranks(state: State, new: Queued | None = None) -> Column:
     """Return each bucket slot's rank, followed by that of a new request. The lowest goes first."""
     cached = state.caches.shares.nominal_ranks
-    key = state.queue.version, new and (new.agent_type, _start_demand(new))
+    shape = new and (new.agent_type, _start_demand(new), new.gpu_models, new.reservation_id)
+    key = state.queue.version, shape
     if key not in cached:
         if len(cached) >= _CACHED_MAX:
             cached.clear()
@@ -67,31 +66,38 @@ def slot_depths(state: State) -> Column:
 
     A quota that uses exactly its nominal counts too, since it gets back what it releases.
     """
-    return -(_compute_slot_ranks(state, None, needs_room=False)[:-1] // (2 * _FULL))
+    return -(_compute_slot_ranks(state, None, needs_room=False)[:-1] // (2 * FULL))
 
 
 def _compute_slot_ranks(state: State, new: Queued | None, *, needs_room: bool = True) -> Column:
+    ranks = np.full(len(state.queue.buckets.status) + 1, BORROWS, np.int64)
+    configured = np.array(list(state.quotas.lending.configured_rows), np.int64)
+    has_nominal = np.asarray(nominal_amounts(state, configured).any(axis=0))
+    if has_nominal.any() and (state.queue.requests or new):
+        requests = _describe(state, new, has_nominal)
+        ranks[requests.slots] = _rank(state, requests, needs_room=needs_room)
+    return ranks
+
+
+def _describe(state: State, new: Queued | None, has_nominal: Mask) -> Requests:
     buckets = state.queue.buckets
     slots = np.flatnonzero(buckets.occupied())
-    work.spend(100 + len(slots) // 5)
-    configured = np.array(list(state.quotas.lending.configured_rows), np.int64)
-    kinds = np.flatnonzero(nominal_amounts(state, configured).any(axis=0))
-    ranks = np.full(len(buckets.status) + 1, BORROWS, np.int64)
-    if not len(kinds):
-        return ranks
+    kinds = range(len(state.kinds))
+    work.spend(150 + len(slots) * len(kinds) // 5)
     for slot in work.counted(slots[buckets.has_start_needs[slots] == 0].tolist(), 5):
         queued = state.queue.requests[buckets.head.item(slot)].queued
         buckets.set_start_needs(slot, _start_needs(state, queued))
-    needs = buckets.start_needs(slots, kinds)
+    needs = buckets.start_needs(slots, np.array(kinds))
     rows = _quota_rows(state, slots)
+    is_draw = buckets.status[slots] == DRAW
     if new is not None:
         amounts = _start_needs(state, new)
-        needs = np.vstack([needs, [amounts.get(kind, 0) for kind in kinds.tolist()]])
+        needs = np.vstack([needs, [amounts.get(kind, 0) for kind in kinds]])
         rows = np.append(rows, state.quotas.charged_row(new.agent_type))
+        is_draw = np.append(is_draw, new.reservation_id > 0)
         slots = np.append(slots, -1)
-    if len(slots):
-        ranks[slots] = _rank(state, rows, needs, kinds, needs_room=needs_room)
-    return ranks
+    totals = np.array([min(state.fleet.totals[kind], NO_LIMIT) for kind in kinds])
+    return Requests(slots, new, rows, needs, is_draw, totals, has_nominal)
 
 
 def _start_demand(queued: Queued) -> tuple[tuple[str, int], ...]:
@@ -113,38 +119,36 @@ def _quota_rows(state: State, slots: Column) -> Column:
     return rows[types]
 
 
-def _rank(state: State, rows: Column, needs: Column, kinds: Column, *, needs_room: bool) -> Column:
-    """Rank requests by their quota rows and their (requests, kinds) needs."""
-    levels = list(_climb(state, rows))
-    ranks = np.full(len(rows), BORROWS, np.int64)
-    if not levels:
-        return ranks
-    is_involved = np.zeros(len(state.quotas.names), np.bool_)
-    for _, level_rows in levels:
-        is_involved[level_rows] = True
-    quotas = np.flatnonzero(is_involved)
-    indexes = np.cumsum(is_involved) - 1  # From a quota row to its position in `quotas`.
-    nominal = nominal_amounts(state, quotas)[:, kinds]
-    load = state.quotas.lending.load[np.ix_(quotas, kinds)]
-    smallest = np.full(nominal.shape, NO_LIMIT, np.int64)
-    for requests, level_rows in levels:
-        for column, amounts in enumerate(np.where(needs > 0, needs, NO_LIMIT)[requests].T):
-            np.minimum.at(smallest[:, column], indexes[level_rows], amounts)
-    # The most that a request within nominal may need.
-    has_room = load + smallest * needs_room <= nominal
-    largest = np.where(nominal > 0, np.where(has_room, nominal, 0), NO_LIMIT)
-    used = _fractions(load, nominal).max(axis=1)
-    totals = np.array([min(state.fleet.totals[kind], NO_LIMIT) for kind in kinds.tolist()])
-    dominant = (_fractions(needs, totals) + (needs > 0)).argmax(axis=1)
-    for requests, level_rows in levels:
-        at = indexes[level_rows]
-        fits: Mask = (needs[requests] <= largest[at]).all(axis=1)
-        fits &= (nominal[at, dominant[requests]] > 0) & (needs[requests, dominant[requests]] > 0)
-        below = ranks[requests]
+def _rank(state: State, requests: Requests, *, needs_room: bool) -> Column:
+    judge = (ShortKinds if state.rules.contended_order else DominantKinds)(state, requests)
+    levels = list(_climb(state, requests.rows))
+    smallest = _smallest_needs(state, requests, levels)
+    ranks = np.full(len(requests.rows), BORROWS, np.int64)
+    for indexes, rows in levels:
+        nominal, load, deciding, used = judge.fit(indexes, rows)
+        needs = requests.needs[indexes]
+        has_room = load + smallest[rows] * needs_room <= nominal
+        is_covered = (needs > 0) & (nominal > 0)
+        fits = (~is_covered | (has_room & (needs <= nominal))).all(axis=1)
+        fits &= is_covered[np.arange(len(rows)), deciding]
+        fits_below = ranks[indexes] < BORROWS
         # Each level above the quota that a request fits moves it ahead of all that fit only there.
-        ranks[requests] = np.where(below < BORROWS, below, used[at])
-        ranks[requests] = np.where(fits | (below < BORROWS), ranks[requests] - 2 * _FULL, BORROWS)
+        moved = np.where(fits_below, ranks[indexes], used) - 2 * FULL
+        ranks[indexes] = np.where(fits | fits_below, moved, BORROWS)
     return ranks
+
+
+def _smallest_needs(
+    state: State, requests: Requests, levels: list[tuple[Column, Column]]
+) -> Column:
+    """Return the least that is requested in each subtree, by quota row and kind with a nominal."""
+    work.spend(len(state.quotas.names) // 100)
+    smallest = np.full((len(state.quotas.names), len(state.kinds)), NO_LIMIT, np.int64)
+    for kind in np.flatnonzero(requests.has_nominal).tolist():
+        needs = np.where(requests.needs[:, kind] > 0, requests.needs[:, kind], NO_LIMIT)
+        for indexes, rows in levels:
+            np.minimum.at(smallest[:, kind], rows, needs[indexes])
+    return smallest
 
 
 def _climb(state: State, rows: Column) -> Iterator[tuple[Column, Column]]:
@@ -157,11 +161,3 @@ def _climb(state: State, rows: Column) -> Iterator[tuple[Column, Column]]:
         requests, rows = requests[is_left], rows[is_left]
         yield requests, rows
         rows = parents[rows]
-
-
-def _fractions(amounts: Column, wholes: Column) -> Column:
-    """Return `amounts / wholes` on the scale `_FULL`, capped at 1, and 0 where a whole is 0."""
-    divisor = wholes // (1 << 40) + 1  # Keeps the product within 64 bits.
-    scaled = np.minimum(amounts, wholes) // divisor * _FULL
-    fractions: Column = scaled // np.maximum(wholes // divisor, 1)
-    return fractions

@@ -20,14 +20,13 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import contested, drf, nominal
-from raftalloc.core.fairshare.agents import turn_in_type
+from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.state.queue.agent_turns import FIRST_TURN
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.quotas.shares import ShareCache, SharePath, compare_share_paths
 from raftalloc.core.state.root import State
@@ -100,16 +99,20 @@ class OrderBounds:
 
     def _loses_ties(self, quota: int, others: list[Queued]) -> bool:
         """Return whether no new request of a quota can have an earlier turn than any of `others`."""
+        state = self._state
+        if not state.queue.turns.waiting:
+            return True
+        holders = self._holders.agents
+        services = [newcomer_service(state), *(each.served for each in holders.values())]
+        earliest_turn = 0, min(services)
+        numbers = self._holders.of_grants[self._run.inputs.quotas == quota]
         for other in others:
-            agent = self._state.queue.requests[other.request_id].agent
-            if agent is None:
-                return True
-            numbers = self._holders.of_grants
-            is_first = turn_in_type(self._state, agent) == FIRST_TURN
-            stays_first = is_first and agent.number not in self._holders.agents
-            if not (
-                stays_first or (numbers[self._run.inputs.quotas == quota] == agent.number).all()
-            ):
+            agent = state.queue.requests[other.request_id].agent
+            assert agent is not None, "every pending request has an agent while agents take turns"
+            stays_ahead = (
+                agent.number not in holders and turn_in_type(state, agent) <= earliest_turn
+            )
+            if not (stays_ahead or (numbers == agent.number).all()):
                 return False
         return True
 
@@ -222,9 +225,7 @@ class OrderBounds:
     def _releases_in_foreign_pool(self) -> bool:
         """Whether the run may end work that was in a pool before it was dedicated to another quota."""
         state = self._state
-        if not (
-            state.rules.contested_shares and state.pools.by_tenant and len(self._released_rows)
-        ):
+        if not (state.pools.by_tenant and len(self._released_rows)):
             return False
         rows, _, _, suppliers, _ = state.allocations.all_parts(self._released_rows)
         quotas = state.allocations.table.columns["quota"][rows].astype(np.int64)

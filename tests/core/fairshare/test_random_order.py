@@ -33,7 +33,11 @@ def build_fleet(rng, *, has_pool):
 
 def draw_request(rng):
     demands = [{"cpu": 1}] * 3 + [{"cpu": 5}, {"cpu": 10}, {"disk": 1}, {"disk": 1}]
-    demands += [{"db_connections": 2}, {"cpu": 1, "db_connections": 1}]
+    demands += [
+        {"db_connections": 2},
+        {"cpu": 1, "db_connections": 1},
+        {"cpu": 1, "db_connections": 3},
+    ]
     return allocate(
         f"agent{rng.choice(range(4))}",
         agent_type=rng.choice(TEAMS),

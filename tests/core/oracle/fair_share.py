@@ -30,14 +30,24 @@ def requests_beside(world: World, new: Queued | None) -> list[Queued]:
 def counted(
     world: World, quota: str, held: Holdings, unit: Fraction, new: Queued | None, *, direct: bool
 ) -> Holdings:
-    """Leave out uncontested kinds and the nominal. `direct` excludes the quota's descendants."""
+    """Leave out uncontested kinds, undrawn amounts and the nominal. `direct` excludes descendants."""
     competes = quota not in top_quotas(world)
     rival_kinds = _rival_kinds(world, quota, new, direct=direct) if competes else set()
     left = {}
     for kind, amount in held.items():
         if not rival_kinds or kind in rival_kinds or _was_used_by_others(world, quota, kind):
             left[kind] = amount - (0 if direct else unit * _covered(world, quota, kind))
+            left[kind] -= unit * _undrawn(world, quota, kind, direct=direct)
     return {kind: amount for kind, amount in left.items() if amount > 0}
+
+
+def _undrawn(world: World, quota: str, kind: str, *, direct: bool = False) -> int:
+    return sum(
+        world.undrawn(each).get(kind, 0)
+        for each in world.reservations.values()
+        for owner in [each.made.agent_type]
+        if each.open and (owner == quota if direct else quota in world.path(owner))
+    )
 
 
 def _rival_kinds(world: World, quota: str, new: Queued | None, *, direct: bool) -> set[str]:
@@ -84,17 +94,19 @@ def nominal_rank(world: World, queued: Queued, new: Queued | None) -> tuple[int,
     needs = {kind: _start_needs(queued)[kind] for kind in kinds if kind in _start_needs(queued)}
     if not needs:
         return 0, 0
-    dominant = max(needs, key=lambda kind: _part(needs[kind], world.total(kind)))
+    short = _short_kind(world, queued, new, kinds)
     path = [name for name in world.chain(queued.agent_type) if name not in top_quotas(world)]
     for steps, quota in enumerate(path):
         nominal = {kind: each.quota(names.index(quota)) for kind, (each, names) in forests.items()}
         load = {kind: each.usage(names.index(quota)) for kind, (each, names) in forests.items()}
+        if queued.reservation_id:
+            load = {kind: max(load[kind] - _undrawn(world, quota, kind), 0) for kind in load}
         team = [
             _start_needs(each)
             for each in requests_beside(world, new)
             if quota in world.chain(each.agent_type)
         ]
-        if nominal[dominant] and all(
+        if nominal.get(short) and all(
             needs[kind] <= nominal[kind]
             and any(load[kind] + each[kind] <= nominal[kind] for each in team if kind in each)
             for kind in needs
@@ -102,6 +114,27 @@ def nominal_rank(world: World, queued: Queued, new: Queued | None) -> tuple[int,
         ):
             return steps - len(path), max(_part(load[kind], nominal[kind]) for kind in kinds)
     return 0, 0
+
+
+def _short_kind(world: World, queued: Queued, new: Queued | None, with_nominal: list[str]) -> str:
+    needs = _start_needs(queued)
+
+    def has_rivals(kind: str) -> bool:
+        names = [
+            each.agent_type for each in requests_beside(world, new) if kind in dict(each.demand)
+        ]
+        return len({name if name in world.quotas else "default" for name in names}) > 1
+
+    def plenty(kind: str) -> tuple[int, bool, int]:
+        free = max(world.total(kind) - world.charged("root", kind), 0)
+        if kind == "gpu" and queued.gpu_models:
+            accepted = [model.lower() for model in queued.gpu_models]
+            cards = [model for row in world.rows.values() for model in row.event.devices]
+            free = min(free, 1000 * sum(model.lower() in accepted for model in cards))
+        return free // needs[kind], kind not in with_nominal, -_part(needs[kind], world.total(kind))
+
+    kinds = [kind for kind in world.known_kinds() if kind in needs]
+    return min((kind for kind in kinds if kind in with_nominal or has_rivals(kind)), key=plenty)
 
 
 def _start_needs(queued: Queued) -> dict[str, int]:
@@ -121,8 +154,11 @@ def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
     """Return the dominant part that an agent holds of the kinds that it waits for, and its last token."""
     name = queued.agent_type, queued.agent_id
     others = set(map(_agent, requests_beside(world, world.newcomer))) - {name}
+    agents = waiting_agents(world)
+    served = _last_service(world, name, is_new=name not in agents)
     if all(agent_type != queued.agent_type for agent_type, _ in others):
-        return Fraction(0), 0
+        has_any_rivals = len(agents) > len(dict(agents))
+        return Fraction(0), served * has_any_rivals
     waiting = [each for each in requests_beside(world, None) if _agent(each) == name] or [queued]
     grants = _grants(world, name)
     parts = [Fraction(0)]
@@ -131,7 +167,12 @@ def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
             total = world.total(kind)
             total -= total % (1 << max(total.bit_length() - 8, 0))
             parts.append(Fraction(amount, max(total, amount)))
-    return max(parts), max([world.served.get(name, 0), *(grant.token for grant in grants)])
+    return max(parts), served
+
+
+def _last_service(world: World, name: tuple[str, str], *, is_new: bool) -> int:
+    tokens = [grant.token for grant in _grants(world, name)]
+    return max(world.served.get(name, 0), (world.token - 1) * is_new, *tokens)
 
 
 def record_services(world: World, waited: set[tuple[str, str]]) -> None:
@@ -140,8 +181,7 @@ def record_services(world: World, waited: set[tuple[str, str]]) -> None:
         world.served.clear()
         return
     for name in waited | waiting_agents(world):
-        tokens = [grant.token for grant in _grants(world, name)]
-        world.served[name] = max([world.served.get(name, 0), *tokens])
+        world.served[name] = _last_service(world, name, is_new=name not in waited)
 
 
 def waiting_agents(world: World) -> set[tuple[str, str]]:

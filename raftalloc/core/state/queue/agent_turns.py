@@ -27,7 +27,7 @@ AgentTurn = tuple[int, int]
 FIRST_TURN: AgentTurn = (0, 0)
 """The turn of an agent that holds nothing and has not been served."""
 REMEMBERED_MAX = 1_024
-"""Agents without pending requests whose last service is kept. The others count as never served."""
+"""Agents without pending requests whose last service is kept. The others count as new."""
 _NUMBERS_MIN = 64
 _Entry = tuple[int, int, int, int]
 """`(*turn, first request ID, agent number)`."""
@@ -39,7 +39,7 @@ class WaitingAgent:
 
     Attributes:
         number: Its column in `AgentTurns.table`. It is never 0, and differs between replicas.
-        served: The highest fencing token that it is known to have held, or 0.
+        served: The highest fencing token that it is known to have held, and at least `newcomer_service`.
         kinds: The number of its pending requests for each kind column.
         amounts: Its holdings by kind column.
         slots: The buckets in which it has a line.
