@@ -63,6 +63,7 @@ class Ledger:
         self._bookings: dict[int, events.ReservationMade] = {}
         self._fitting: list[Attempt] = []
         self._searched_ms: dict[int, int] = {}
+        self._claim_starts: dict[int, int] = {}
 
     def mean_wait_ms(self, priority: int) -> float:
         """Return a priority's mean wait, including the waits that have not ended."""
@@ -91,6 +92,8 @@ class Ledger:
 
     def _record_event(self, event: events.Event) -> None:
         match event:
+            case events.Promised(held=True):
+                self._claim_starts[event.request_id] = event.start_ms
             case events.Sought():
                 self._record_search(event.request_id)
             case events.Queued():
@@ -115,7 +118,10 @@ class Ledger:
                 self._bookings.pop(event.reservation_id, None)
 
     def _record_search(self, request_id: int) -> None:
-        if previous_ms := self._searched_ms.get(request_id):
+        previous_ms = self._searched_ms.get(request_id)
+        # A claim is reviewed just before its victims end, which is logged like a search.
+        review_ms = self._claim_starts.get(request_id, 0) - 1
+        if previous_ms and not previous_ms < review_ms <= self._now_ms:
             # The end of a minimum run time is a change that has no event.
             eligible_ms = (each.start_ms + self._min_run_ms for each in self.running)
             self.idle_searches += not any(previous_ms < at <= self._now_ms for at in eligible_ms)

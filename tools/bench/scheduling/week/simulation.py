@@ -135,6 +135,7 @@ class Week:
             start_ms=0,
             duration_ms=2 * HOUR_MS,
             cron="0 22 * * *",
+            timezone="UTC",
         )
         series_id = self._require(series)
         nights_ms = range(22 * HOUR_MS, WEEK_MS, DAY_MS)
