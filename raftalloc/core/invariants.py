@@ -16,6 +16,7 @@ from raftalloc.core import work
 from raftalloc.core.access.invariants import check_access
 from raftalloc.core.fairshare import agents
 from raftalloc.core.model.events import DRAINING
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, is_budget_preemptor
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE
 from raftalloc.core.placement.invariants import check_reservation_caches
 from raftalloc.core.placement.label_counts import rows_with_label
@@ -313,7 +314,7 @@ def _check_budgets(state: State) -> Iterator[str]:
         preemptor = state.allocations.get(row, "preemptor")
         if state.recovery.paused_index:
             continue  # Victims are spared when scheduling resumes.
-        if preemptor < 0 and not uses_exhausted(state, row, -1 - preemptor):
+        if is_budget_preemptor(preemptor) and not uses_exhausted(state, row, -1 - preemptor):
             yield f"allocation {allocation_id} is being preempted for a budget that is not exhausted"
 
 
@@ -369,7 +370,8 @@ def _check_allocations(state: State) -> Iterator[str]:
         if get(row, "reservation_id") and reservation is None:
             yield f"allocation {allocation_id}: its reservation does not exist"
         agent_type = state.strings.text(get(row, "agent_type"))
-        if reservation is None and state.quotas.names[quota] != agent_type:
+        has_other_payer = reservation is not None or get(row, "preemptor") == FOR_CLOSED_WINDOW
+        if not has_other_payer and state.quotas.names[quota] != agent_type:
             yield f"allocation {allocation_id}: charged to {state.quotas.names[quota]}"
         for _, amount, supplier in state.allocations.parts(row):
             if amount <= 0 or not state.fleet.ids[supplier]:

@@ -263,7 +263,7 @@ def test_drain_uses_capacity_that_appears_shortly_before_its_deadline():
     ("gang", "nodes", "reasons"),
     [
         ("cpu=4 --term layout:strict_spread", ["n1", "n2", "small"], ["MIGRATED"]),
-        ("cpu=8 --term layout:strict_spread:rack", ["n1", "n2"], ["DRAINED"]),
+        ("cpu=8 --term layout:strict_spread:rack", ["n1", "n2"], ["DRAINED"] * 2),
         ("cpu=4 --term layout:strict_pack", ["n1", "n1", "n2", "n2"], ["MIGRATED"] * 2),
     ],
 )

@@ -24,6 +24,7 @@ from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
 from tools.statemachine.card_memory import CardMemoryCheck
+from tools.statemachine.dormant_searches import check_dormant_searches
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.model_limits import check_model_limits
 from tools.statemachine.workload import Workload
@@ -112,6 +113,7 @@ class Replicas:
             events = [record.event for record in records]
             check_model_limits(live, events)
             _check_plans_converge(events)
+            check_dormant_searches(live)
             for key, card in _allocated_cards(live).items():
                 assert cards.get(key, card) == card, f"the card of {key} changed"
         if rules_version >= RULES_3:

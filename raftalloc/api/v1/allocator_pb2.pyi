@@ -2033,7 +2033,7 @@ class Burst(_message.Message):
     quota: _builtins.str
     until_ms: _builtins.int
     """The latest end of the burst. Usage still above the limits at that time gets the quota's grace
-    period.
+    period. From rules version 6, it is no earlier than the end of the request's duration.
     """
     def __init__(
         self,
@@ -2121,7 +2121,8 @@ class Change(_message.Message):
     members), SHORTER (reduce the duration to `amount` ms), ATTRIBUTE (add the attribute to
     nodes), UNTHROTTLE (lower the node's measured use to `amount` thousandths), AHEAD (`amount`
     pending requests ahead of this one must finish or be cancelled first) or OVERTAKING (likewise
-    for later ones that could overtake it).
+    for later ones that could overtake it). DRAW means to submit the request with the reservation
+    `subject`.
     """
     subject: _builtins.str
     """The quota, node, provider or attribute to change."""

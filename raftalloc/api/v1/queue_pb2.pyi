@@ -249,7 +249,7 @@ class QueueSettings(_message.Message):
     """The minimum run time before an allocation can be preempted. Defaults to 60 seconds."""
     preemptions_per_hour: _builtins.int
     """The maximum number of victims per agent type per hour of the cluster clock. Defaults to 60; 0
-    means unlimited.
+    means unlimited. From rules version 6, it does not stop CRITICAL requests.
     """
     half_life_ms: _builtins.int
     """The half-life of each quota's historical usage, or 0 for no decay. If neither this field nor

@@ -176,6 +176,7 @@ class Reservation:
     async def cancel(self) -> None:
         """Cancel the reservation and end its allocations. Does nothing if it was rejected.
 
+        Those with a lease, and other principals', first get a notice and the grace period.
         Cancelling a series cancels all its occurrences.
 
         Raises:

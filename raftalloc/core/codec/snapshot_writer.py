@@ -207,6 +207,10 @@ def _capture_sections(
         sections["start_searches"] = _encode_now([searches.second, sorted(searches.counts.items())])
     if services := state.queue.turns.services():
         sections["agent_services"] = _encode_long_list(services)
+    if (dormant := state.dormant_searches).requests:
+        sections["dormant_searches"] = _encode_long_list(list(dormant.requests.items()))
+    if dormant.overruns:
+        sections["dormant_overruns"] = _encode_now(list(dormant.overruns.items()))
     if quotas.overruns:
         sections["overruns"] = _encode_now(sorted(map(list, quotas.overruns.items())))
     if quotas.bursts:

@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raftalloc.core.decide.allocations import Decision, build_ended_event
+from raftalloc.core.decide import forced_ends
+from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.kinds import can_have_either_scope, define_kinds
 from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations import maintenance
@@ -255,8 +256,7 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     for window in state.reservations.maintenance_on(command.node_id):
         yield from maintenance.end_window(state, window, CANCELLED)
     # Ending a window can end a migration's replacement, so list the allocations again.
-    for allocation_id in state.allocations.ids_on_supplier(row):
-        yield build_ended_event(state, state.allocations.row(allocation_id), NODE_REMOVED)
+    yield from forced_ends.end_all(state, state.allocations.ids_on_supplier(row), NODE_REMOVED)
     # A reservation that cannot move stays at risk with this rule, and ends as broken without it.
     if state.rules.guaranteed_reservations:
         yield from check_supplier(state, command.node_id, NODE_REMOVED)

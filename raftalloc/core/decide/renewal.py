@@ -10,6 +10,7 @@ after the last renewal. Its duration is over at `ends_ms`, which the lease never
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision, find_owned_allocation
 from raftalloc.core.model import rejections
@@ -24,10 +25,11 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.reservations import charged_at
 from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.preemption.imposed_ends import has_reservation_notice
 from raftalloc.core.preemption.notices import build_spared_event
-from raftalloc.core.quota import checks, durations
+from raftalloc.core.quota import burst, checks, durations
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import reserved_columns, unreserved_charges
@@ -110,10 +112,32 @@ def check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> R
             )
         if not state.rules.ordinary_draws:
             return None  # It keeps its unreserved kinds until then too.
+    if rejection := _check_extension_bursts(state, row, ends_ms):
+        return rejection
     if not state.reservations.any_upcoming():
         return None  # It has the capacity and quota already, and no reservation needs them.
     rejection = _check_extension_capacity(state, row, ends_ms, new_ends_ms)
     return rejection or _check_extension_limits(state, row, new_ends_ms)
+
+
+def _check_extension_bursts(state: State, row: int, ends_ms: int) -> Rejection | None:
+    """Check that the extra time needs no burst, since a burst honours durations."""
+    quotas = state.quotas
+    if not (quotas.bursts and state.rules.announced_ends) or state.is_uncharged(row):
+        return None
+    priority = state.allocations.get(row, "priority")
+    for quota in quotas.chain(state.allocations.get(row, "quota")):
+        if quota not in quotas.bursts or quota in quotas.soft:
+            continue
+        for kind, amount in unreserved_charges(state, row):
+            limit = quotas.limit.item(quota, kind)
+            if burst.max_limit(state, priority, quota, kind) == limit:
+                continue
+            used = charged_at(state, quota, kind, ends_ms)
+            if used + amount > limit:
+                rejection = quota_rejection(state, quota, kind, amount, used)
+                return replace(rejection, field="extension_ms")
+    return None
 
 
 def _check_extension_capacity(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftalloc.core.decide import forced_ends
 from raftalloc.core.decide.allocations import (
     Decision,
     build_ended_event,
@@ -14,7 +15,6 @@ from raftalloc.core.decide.migration.moves import undo_migration
 from raftalloc.core.decide.reservations.lifecycle import cancel_reservation
 from raftalloc.core.model.commands import Cancel, CancelReservation, Origin, Terminate
 from raftalloc.core.model.events import (
-    MIGRATED,
     NODE_LOST,
     TERMINATED,
     Event,
@@ -69,14 +69,12 @@ def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decis
     owner = Origin(event.principal)
     if pending:
         return (yield from cancel(state, Cancel(subject_id, event.agent_id), owner))
-    return (yield from cancel_reservation(state, CancelReservation(subject_id), owner))
+    return (
+        yield from cancel_reservation(state, CancelReservation(subject_id), owner, origin.principal)
+    )
 
 
 def end_lost_allocations(state: State, node_id: str) -> Iterator[Event]:
     """End the allocations on a node or provider whose lost-node timeout has passed, or that a pool retires."""
-    allocations = state.allocations
-    for allocation_id in allocations.ids_on_supplier(state.fleet.row(node_id)):
-        row = allocations.row(allocation_id)
-        # A migrating allocation lives on in its replacement, so it is not lost.
-        has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
-        yield build_ended_event(state, row, MIGRATED if has_moved else NODE_LOST)
+    ids = state.allocations.ids_on_supplier(state.fleet.row(node_id))
+    yield from forced_ends.end_all(state, ids, NODE_LOST, completes_moves=True)

@@ -19,6 +19,7 @@ from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.evolve.queue import apply_scheduling_event
 from raftalloc.core.model.events import LeaderTook
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.operations import (
     STEP,
     BackupRecorded,
@@ -100,13 +101,14 @@ def _waive_charges(state: State, skipped_from_ms: int) -> None:
 
 
 def _extend_notices(state: State, gap_ms: int) -> None:
-    """Postpone preemptions, with their claims, and migrations. A reservation keeps its start."""
+    """Postpone preemptions, with their claims, and migrations. A reservation keeps its times."""
     allocations = state.allocations
     columns = state.allocations.table.columns
     rows = allocations.live_rows()
     rows = rows[(columns["preempt_ms"][rows] > 0) | (columns["migrate_ms"][rows] > 0)]
     for row in work.counted(rows.tolist()):
-        if allocations.get(row, "preemptor") in state.reservations.by_id:
+        preemptor = allocations.get(row, "preemptor")
+        if preemptor in state.reservations.by_id or preemptor == FOR_CLOSED_WINDOW:
             continue
         for column in ("preempt_ms", "migrate_ms"):
             if deadline_ms := allocations.get(row, column):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftalloc.core import work
-from raftalloc.core.evolve import invalidation, spending
+from raftalloc.core.evolve import invalidation, search_wakeups, spending
 from raftalloc.core.model.adjustments import (
     BORROWING,
     LIMIT,
@@ -146,6 +146,7 @@ def apply_overrun_or_burst(state: State, event: QuotaOverrun | QuotaBurst) -> No
     quotas = state.quotas
     row = quotas.row(event.quota)
     if isinstance(event, QuotaOverrun):
+        search_wakeups.before_overrun(state, row, event)
         quotas.set_overrun(row, event.deadline_ms)
         state.deadlines.push(event.deadline_ms, TimerType.OVERRUN, event.quota)
         return

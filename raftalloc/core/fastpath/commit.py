@@ -19,6 +19,7 @@ from raftalloc.core.columnar.columns import Column, Mask, broadcast, is_broadcas
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
+from raftalloc.core.evolve import search_wakeups
 from raftalloc.core.fastpath.answers import TypeIds, interleave_events, record_outcomes
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.fastpath.kernel_arrays import NAME_COLUMNS, KernelInput, KernelOutput
@@ -139,6 +140,8 @@ def advance(state: State, run: Run) -> None:
     """Update the counters and tombstones, which the next command may read, for applied commands."""
     outputs = run.outputs
     allocations = state.allocations
+    if len(outputs.rows) or len(run.inputs.allocation_ids):
+        search_wakeups.wake_all(state)
     state.next_id += len(outputs.rows)
     state.token += len(outputs.rows)
     allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))

@@ -218,6 +218,7 @@ def is_state_eligible(state: State) -> bool:
     """
     return can_batch_releases(state) and not (
         state.planned_starts.unchecked
+        or state.freed.needs_drain_review
         or state.is_sharing_due
         or state.budgets.dirty_rows
         or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))

@@ -14,7 +14,7 @@ from raftalloc.core.columnar.columns import Column, Mask, broadcast
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import MixedRecords, map_string_indices
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
-from raftalloc.core.evolve import invalidation
+from raftalloc.core.evolve import invalidation, search_wakeups
 from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner, tenant_guard
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_releases
@@ -61,6 +61,7 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     if len(rows) < runner.RUN_MIN:
         return 0
     _mark_freed(state, rows)
+    search_wakeups.wake_all(state, may_be_due=True)
     holders = [
         columns[name][rows].astype(np.int64) for name in ("id", "token", "agent", "principal")
     ]

@@ -400,6 +400,7 @@ READY: Final = "READY"
 ADD: Final = "ADD"
 FEWER: Final = "FEWER"
 SHORTER: Final = "SHORTER"
+DRAW: Final = "DRAW"
 ATTRIBUTE: Final = "ATTRIBUTE"
 UNTHROTTLE: Final = "UNTHROTTLE"
 AHEAD: Final = "AHEAD"
@@ -419,6 +420,7 @@ class Change:
       least `card_mib` of memory.
     - `FEWER`: request `amount` fewer members, or lower `gang_min` if that is the subject.
     - `SHORTER`: request a duration of at most `amount` ms.
+    - `DRAW`: submit the request with the reservation `subject`.
     - `ATTRIBUTE`: give all nodes the same value for attribute `subject`.
     - `UNTHROTTLE`: lower the measured use of `kind` on `subject` to `amount` thousandths.
     - `AHEAD`, `OVERTAKING`: `amount` earlier or later pending requests must be gone first.

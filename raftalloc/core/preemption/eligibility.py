@@ -21,7 +21,8 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.model.events import HOUR_MS
+from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.events import HOUR_MS, Queued
 from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
@@ -178,6 +179,16 @@ def is_under_hourly_cap(state: State) -> Mask:
     if not capped:
         return np.ones(state.allocations.table.high_water, np.bool_)
     return np.isin(column(state, "agent_type"), capped, invert=True)
+
+
+def may_exceed_hourly_cap(state: State, queued: Queued) -> bool:
+    """Return whether the hourly cap only guides a request's choice of victims."""
+    return queued.priority == CRITICAL and state.rules.prompted_searches
+
+
+def hourly_cap_allows(state: State, queued: Queued) -> Mask:
+    """Select the allocations that the hourly cap does not protect from a request."""
+    return is_under_hourly_cap(state) | may_exceed_hourly_cap(state, queued)
 
 
 def holders_of(state: State, rows: Column, kind: int) -> Column:

@@ -4,7 +4,7 @@ A victim's notice (`Preempting`) names its deadline and its preemptor, as a numb
 
     positive  the ID of a request, reservation, migration's claim or pool eviction
     0         a quota over its limits
-    negative  an exhausted budget (`over_budget.budget_preemptor_id`)
+    negative  an exhausted budget (`over_budget.budget_preemptor_id`), `FOR_NODE` or `FOR_CLOSED_WINDOW`
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.state.root import State
 
 SEARCH_INTERVAL_MS = 15_000
-"""Delay before a victim search is repeated."""
+"""Minimum delay before a victim search is repeated."""
 
 
 def build_preempting_event(

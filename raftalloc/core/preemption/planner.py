@@ -45,6 +45,7 @@ from raftalloc.core.preemption.eligibility import (
     column,
     hourly_victim_counts,
     is_running,
+    may_exceed_hourly_cap,
 )
 from raftalloc.core.preemption.policy import VictimPolicy, modes
 from raftalloc.core.preemption.roles import RolesCapacity, RolesSelection
@@ -105,19 +106,7 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
     The plan omits the victims that it does not need, and may have fewer members than the claim.
     """
     queued = state.queue.requests[claim.request_id].queued
-    victim_rows = np.array(victims, np.int64)
-    # Notified victims still belong to their gangs, because they may yet be spared.
-    running_or_notified = is_running(state)
-    running_or_notified[victim_rows] = True
-    gangs = Gangs(state, running_or_notified)
-
-    def attempt(target: Target, members: int) -> Plan | None:
-        trial = Trial(state, target, members, _capacity(state, target, victim_rows), gangs)
-        # No policy applies, and the quota names are blank, because the victims have their notices.
-        trial.add(dict.fromkeys(victims, ""))
-        placements = trial.finish()
-        return None if placements is None else Plan(target, placements, trial.victims)
-
+    attempt = _attempt_with(state, victims)
     for option, demand in start_choices(state, queued):
         # A claim records only the demand of its option, and the models of its choice.
         is_same = (option.demand, option.reservation_id) == (claim.demand, claim.reservation_id)
@@ -128,6 +117,37 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
             if plan is not None:
                 return plan
     return None
+
+
+def plan_with_victims(
+    state: State, queued: Queued, victims: list[int], start_ms: int
+) -> Plan | None:
+    """Plan a request's smallest start with some of these victims, whatever its right to preempt."""
+    attempt = _attempt_with(state, victims)
+    for option, demand in start_choices(state, queued):
+        for end_ms in _end_times(state, option, start_ms):
+            target = Target(option, demand, start_ms, end_ms, respects=lambda _: False)
+            if plan := attempt(target, min_members(option)):
+                return plan
+    return None
+
+
+def _attempt_with(state: State, victims: list[int]) -> Callable[[Target, int], Plan | None]:
+    """Return a function that plans some members of a target with only these victims."""
+    victim_rows = np.array(victims, np.int64)
+    # Notified victims still belong to their gangs, because they may yet be spared.
+    running_or_notified = is_running(state)
+    running_or_notified[victim_rows] = True
+    gangs = Gangs(state, running_or_notified)
+
+    def attempt(target: Target, members: int) -> Plan | None:
+        trial = Trial(state, target, members, _capacity(state, target, victim_rows), gangs)
+        # No policy applies, and the quota names are blank, because the victims are already chosen.
+        trial.add(dict.fromkeys(victims, ""))
+        placements = trial.finish()
+        return None if placements is None else Plan(target, placements, trial.victims)
+
+    return attempt
 
 
 def _plan_option(
@@ -220,8 +240,10 @@ def _attempt(
 
     All modes are tried within the hourly cap on victims. If the cap got in the way of the fewest
     members that can start, they are tried again without it, or a large request could never start.
-    Further members of a job array get no such exception.
+    Further members of a job array get no such exception, unless they are CRITICAL.
     """
+    is_exempt = may_exceed_hourly_cap(state, target.option)
+    may_lift_cap = is_exempt or members <= min_members(target.option)
     for is_capped in (True, False):
         reached_cap = False
         for mode in modes(state, target.option):
@@ -231,6 +253,8 @@ def _attempt(
                 return None
             candidates = policy.candidates(rows)
             allowances = _allowances(state, candidates) if is_capped else {}
+            if is_exempt:  # Its candidates include agent types that are already past the cap.
+                allowances = {name: max(left, 0) for name, left in allowances.items()}
             selection_class = RolesSelection if target.demand.roles else Selection
             selection = selection_class(trial, policy, candidates, allowances)
             placements = trial.finish() if selection.run() else None
@@ -238,7 +262,7 @@ def _attempt(
             if placements is not None:
                 return Plan(target, placements, victims)
             reached_cap |= selection.reached_cap
-        if not reached_cap or members > min_members(target.option):
+        if not (reached_cap and may_lift_cap):
             break
     return None
 

@@ -10,14 +10,16 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import to_queued
-from raftalloc.core.decide.reservations.lifecycle import build_planner
+from raftalloc.core.decide.reservations.lifecycle import build_planner, limit_protection
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Allocate, CommandEnvelope, Reserve
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Reserve
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
+from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.placement.topology import unknown_attributes
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
+from raftalloc.core.query.own_reservations import find_drawable
 from raftalloc.core.query.unready_nodes import (
     has_unready,
     unready_for_request,
@@ -43,6 +45,7 @@ def add_rejection_details(
         command = durations.with_default(state, command)
     if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
+        rejection = _with_tentative(state, command, envelope.origin.principal, rejection)
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)
     if rejection.code == rejections.QUOTA_EXCEEDED and isinstance(command, Allocate):
@@ -54,6 +57,8 @@ def add_rejection_details(
         unknown = unknown_attributes(state, command.terms) if isinstance(command, Allocate) else ()
         if unknown:
             return replace(rejection, field=rejections.TERMS, subject=unknown[0])
+    if rejection.code == rejections.NO_CAPACITY and isinstance(command, Allocate):
+        rejection = _with_drawable(state, command, envelope.origin, rejection)
     if rejection.code == rejections.NO_CAPACITY and has_unready(state):
         if isinstance(command, Allocate):
             queued = to_queued(state, command, envelope.origin)
@@ -76,6 +81,34 @@ def _with_earliest_start(
     return replace(
         rejection, numbers=(*rejection.numbers, (rejections.EARLIEST_START, plan.start_ms))
     )
+
+
+def _with_tentative(
+    state: State, command: Reserve, principal: str, rejection: Rejection
+) -> Rejection:
+    """Mark a future window that only work without an end keeps from being booked."""
+    is_single_window = not (command.cron or command.trigger or command.earliest)
+    if command.tentative or not is_single_window or rejection.field == "name":
+        return rejection
+    tentative = replace(command, tentative=True)
+    if command.start_ms <= state.now_ms or required_rules(tentative) > state.rules_version:
+        return rejection
+    planner = build_planner(state, tentative, principal)
+    if isinstance(planner, Rejection):
+        return rejection
+    plan = limit_protection(state, tentative, planner.at(command.start_ms), principal)
+    return replace(rejection, fits_tentatively=not isinstance(plan, Rejection))
+
+
+def _with_drawable(
+    state: State, command: Allocate, origin: Origin, rejection: Rejection
+) -> Rejection:
+    """Name the caller's open reservation that has the capacity which the request lacks."""
+    if not state.reservations.groups:
+        return rejection
+    if reservation_id := find_drawable(state, to_queued(state, command, origin)):
+        return replace(rejection, reserved=ReservedQuota(reservation_id, "", 0))
+    return rejection
 
 
 def _with_reservation(

@@ -5,7 +5,8 @@ duration. Burst time drains while usage is above a limit and refills at the same
 Once it is exhausted, grants above the limit stop and the quota's grace period starts (see
 `preemption.over_quota`). From rules 3, exhausted burst time must refill completely before it is used.
 
-Only new allocations can burst. Reservations and resizes must stay within the normal limits.
+Only new allocations can burst. Reservations, resizes and, from rules 6, extensions must stay within
+the normal limits.
 """
 
 from __future__ import annotations

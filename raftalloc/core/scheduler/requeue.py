@@ -106,6 +106,6 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         terms=spec.terms,
         requeue=True,
         again_of=allocations.get(row, "id"),  # The victim that this request continues.
-        behind=max(0, allocations.get(row, "preemptor")),  # A negative preemptor is a quota.
+        behind=max(0, allocations.get(row, "preemptor")),  # A negative preemptor is no request.
         tenant=allocation_tenant(state, row),
     )

@@ -45,6 +45,7 @@ class FreedResources:
             `full_burst_refill`, `settle` calls `refill_wait.restore_blockers` before that pass.
         previous_entry_ms: The cluster time before this entry, to tell what the clock alone has changed.
         reorder_count: Incremented by `invalidation.on_reordered`, so that a pass in progress notices.
+        needs_drain_review: `settle` must update the notices of drains in this entry.
     """
 
     everything: bool = True
@@ -56,6 +57,7 @@ class FreedResources:
     is_entry_start: bool = False
     previous_entry_ms: int = 0
     reorder_count: int = 0
+    needs_drain_review: bool = False
 
     def any(self) -> bool:
         """Return whether an admission pass is needed."""

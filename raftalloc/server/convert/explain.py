@@ -32,6 +32,7 @@ from raftalloc.core.model.rejections import (
 from raftalloc.core.query import explain, views
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.query.own_reservations import find_drawable
 from raftalloc.core.query.rivals import add_rivals, name_rivals
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.state.quotas.tree import ROOT
@@ -55,6 +56,7 @@ _REMEDIES: Final = {
     records.ADD: "add a node or provider that has {amount}",
     records.FEWER: "reduce count by {count}",
     records.SHORTER: "reduce the duration to {count} ms or less",
+    records.DRAW: "draw from reservation {subject}: submit with reservation_id={subject} (`--reservation`)",
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
     records.UNTHROTTLE: "lower the measured {kind} use of {subject} to {percent:g}%",
     records.AHEAD: "first cancel or wait out {requests} ahead of it",
@@ -104,7 +106,11 @@ def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.Expl
 
 def _analyze(state: State, queued: Queued) -> records.BlockerSets:
     """Find the blocker sets and remedies, and the pending requests that would take what they free."""
-    return add_rivals(state, queued, find_blocker_sets(state, queued))
+    analysis = find_blocker_sets(state, queued)
+    if analysis.sets and (reservation_id := find_drawable(state, queued)):
+        draw = records.Change(records.DRAW, str(reservation_id), "", 0)
+        return records.BlockerSets(analysis.sets, (draw,))
+    return add_rivals(state, queued, analysis)
 
 
 def for_migration(

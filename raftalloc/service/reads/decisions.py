@@ -18,8 +18,10 @@ from raftalloc.core.model.commands import Allocate, Drain, Migrate, Origin
 from raftalloc.core.model.events import (
     CANCELLED,
     CORDONED,
+    DRAINED,
     PREEMPTED,
     READY,
+    RESERVATION_ENDED,
     Granted,
     Migrating,
     NodeStateChanged,
@@ -27,6 +29,7 @@ from raftalloc.core.model.events import (
     Queued,
     Refused,
 )
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, Blocker, BlockerSets, Explanation
 from raftalloc.core.model.rejections import POOL_DEDICATED
@@ -99,6 +102,7 @@ def explain_decision(state: State, block: entries.Block, sequence: int) -> Decis
     envelope = entries.decode_entry(block.entry).envelopes[item.cause] if item.cause >= 0 else None
     result = (
         _explain_migration(state, events[decision_sequence].event, envelope)
+        or _explain_lost_place(state, item.event)
         or _explain_enforcement(state, item.event)
         or _explain_reservation_victim(state, item.event)
         or _explain_eviction(state, item.event)
@@ -183,6 +187,21 @@ def _explain_migration(
 
     result = Decision(event, migration.request, migration.explanation, migration.blocker_sets)
     return _with_runner_up(state, result, instead, migration.allowed_nodes)
+
+
+def _explain_lost_place(state: State, event: Event) -> Decision | None:
+    """Explain a notice for a drain, or for a reservation that ends early."""
+    causes = {
+        FOR_NODE: (DRAINED, "it or a member of its gang must leave its node or provider"),
+        FOR_CLOSED_WINDOW: (RESERVATION_ENDED, "its reservation was cancelled or changed"),
+    }
+    if not isinstance(event, Preempting) or event.preemptor not in causes:
+        return None
+    code, message = causes[event.preemptor]
+    blocker = Blocker(code, "", "", 1, 0, message=message)
+    request = build_replacement_request(state, state.allocations.row(event.allocation_id))
+    explanation = Explanation(MUST_WAIT, (blocker,), state.fleet.node_count, (), 0, "", 0)
+    return Decision(event, request, explanation, BlockerSets(((blocker,),), ()))
 
 
 def _explain_enforcement(state: State, event: Event) -> Decision | None:

@@ -5,8 +5,8 @@ depends only on the state, so any replica can reproduce a forecast for the same 
 need not be stored.
 
 Every estimate lists its `assumptions`. Two require changes to the fork: leases last for their full
-duration, since holders normally renew; and preemption is disabled, since a victim search every 15
-seconds would dominate the simulation.
+duration, since holders normally renew; and preemption and reclaim stop once the running work is
+past its minimum run time, since victim searches would dominate the simulation.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from raftalloc.core.model import records
 from raftalloc.core.model.commands import (
     LOWER_PRIORITY,
     NO_PREEMPTION,
+    NO_RECLAIM,
     CommandEnvelope,
     Entry,
     Origin,
 )
-from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Withdrawn
+from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Sought, Withdrawn
 from raftalloc.core.model.quantities import DURATION_MS_MAX
+from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.state.throttle.limits import Throttle
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
@@ -44,6 +46,8 @@ BUCKET_VISITS_MAX: Final = 20_000
 forecast to a few seconds.
 """
 EVENTS_MAX: Final = 100_000
+SEARCHING_BUCKETS_MAX: Final = 64
+"""With more queue buckets than this, no victim search is simulated."""
 HYPOTHETICAL: Final = -1
 """Stands for the ID of a request that was not submitted."""
 
@@ -71,7 +75,7 @@ _BASE_ASSUMPTIONS: Final = (
     "leases are renewed",
     "nodes, quotas and queue settings do not change",
 )
-_NO_PREEMPTION: Final = "no new preemptions start"
+_NO_PREEMPTION: Final = "no new preemptions start, apart from imminent ones"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +176,7 @@ def forecast(
     if request:
         return _forecast_hypothetical(state, *submit_hypothetical(state, request, now_ms))
     fork = Fork(state, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
-    may_preempt = fork.state.queue.settings.preemption == LOWER_PRIORITY
+    may_preempt = _may_preempt(state)
     apply_assumptions(fork.state)
     simulation = Simulation(fork.state, targets)
     is_complete = simulation.run(fork, BUCKET_VISITS_MAX)
@@ -221,15 +225,18 @@ class Simulation:
     def run(self, fork: Fork, visits_max: int) -> bool:
         """Step until the targets are resolved or a limit is hit. Return False if stopped early."""
         has_targets = bool(self.targets)
+        searches_end_ms = fork.now_ms + fork.state.queue.settings.min_run_ms + SEARCH_INTERVAL_MS
         try:
             while (
                 self.unresolved and self.visits < visits_max and (self.targets or not has_targets)
             ):
                 buckets = len(fork.state.queue.buckets.by_key)
+                if fork.now_ms > searches_end_ms or buckets > SEARCHING_BUCKETS_MAX:
+                    _stop_preempting(fork.state)
                 step = fork.step()
                 if step is None:
                     return True
-                self.visits += 1 if step.outcome else buckets  # An arrival tries only itself.
+                self.visits += 1 if _tries_one_bucket(step) else buckets
                 self.record(step)
         except TooMuch:
             return True  # The remaining requests start beyond the simulation limit.
@@ -253,12 +260,26 @@ class Simulation:
         self.targets.pop(request_id, None)
 
 
+def _tries_one_bucket(step: StepResult) -> bool:
+    """Return whether a step was an arrival or one failed victim search."""
+    return bool(step.outcome) or [type(item.event) for _, _, item in step.events] == [Sought]
+
+
+def _may_preempt(state: State) -> bool:
+    settings = state.queue.settings
+    return settings.preemption == LOWER_PRIORITY or settings.reclaim != NO_RECLAIM
+
+
+def _stop_preempting(state: State) -> None:
+    if _may_preempt(state):
+        settings = state.queue.settings
+        state.queue.settings = replace(settings, preemption=NO_PREEMPTION, reclaim=NO_RECLAIM)
+
+
 def apply_assumptions(state: State) -> None:
-    """Disable lease expiry and new preemptions on a forked state."""
+    """Disable lease expiry and rate limits on a forked state."""
     # Rate limits do not affect start times, and their timers would use up the steps.
     state.throttle = Throttle()
-    settings = state.queue.settings
-    state.queue.settings = replace(settings, preemption=NO_PREEMPTION)
     for request_id, pending in state.queue.requests.items():
         if pending.queued.lease_ttl_ms:
             state.queue.requests[request_id].queued = replace(pending.queued, lease_ttl_ms=0)

@@ -141,7 +141,8 @@ def test_no_victim_is_taken_in_vain(duration_ms, deadline_ms):
     drain = Drain("a", deadline_ms, moves=True)
     harness = service_on_a(PREEMPTION, allocate(cpu=8), drain, duration_ms=duration_ms)
     harness.advance(2 * MINUTE)
-    assert not harness.events(Preempting)
+    drained = [] if duration_ms else [1]
+    assert harness.values(Preempting, "allocation_id") == drained
 
 
 def test_the_drain_of_a_provider_competes():

@@ -22,6 +22,7 @@ from raftalloc.core.model.events import (
     EventRecord,
     NodeMeasured,
 )
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED, Outcome
 from tests.core.oracle import admission, migration, planned_starts, preemption, reservations
 from tests.core.oracle.queue_order import Pending
@@ -100,6 +101,10 @@ class Oracle:
                     check_waiting_draw(world, event)
                 else:
                     check_blocked(world, envelope.command, None)
+            case events.Renewed() if envelope and isinstance(
+                envelope.command, commands.CancelReservation
+            ):
+                assert event.ends_ms == world.live[event.allocation_id].preempt_ms
             case events.Renewed():
                 live = world.live[event.allocation_id]
                 assert event.expires_ms >= live.expires_ms, "a renewal shortened a lease"
@@ -138,10 +143,10 @@ class Oracle:
             case events.Unpromised():
                 planned_starts.check_failed_search(world, event)
             case events.Sought():
-                assert world.now_ms < event.next_ms
+                assert not 0 < event.next_ms <= world.now_ms
                 assert event.request_id in world.waiting
             case events.Preempting():
-                preemption.check_victim(world, event)
+                preemption.check_victim(world, event, envelope.command if envelope else None)
                 preemption.check_needed(world, event)
             case BudgetReached() | BudgetRenewed():
                 world.check_budget_event(event)
@@ -270,6 +275,14 @@ class Oracle:
                 assert isinstance(command, commands.RemoveNode)
                 assert command.force
                 assert command.node_id in grant.suppliers
+                if live.preempt_ms:
+                    self.requeue.note_victim(live)
+            case events.DRAINED | events.RESERVATION_ENDED if live.preemptor in (
+                FOR_NODE,
+                FOR_CLOSED_WINDOW,
+            ):
+                assert live.preempt_ms <= world.now_ms
+                self.requeue.note_victim(live)
             case events.DRAINED:
                 drained = [world.rows[s] for s in grant.suppliers]
                 assert any(

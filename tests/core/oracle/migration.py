@@ -6,6 +6,7 @@ from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import CORDONED, DRAINING, READY
+from raftalloc.core.model.events.preemption import FOR_NODE
 from tests.core.oracle import admission
 from tests.core.oracle.reference import Request, World, parts
 
@@ -15,7 +16,8 @@ def check_replacement(
 ) -> None:
     """A replacement keeps the original's request and any end time, and fits around the plans ahead."""
     old, command = world.live[event.replaces], envelope.command if envelope else None
-    assert (old.replacement, old.preempt_ms) == (0, 0)
+    assert not old.replacement
+    assert not old.preempt_ms or old.preemptor == FOR_NODE
     for name in (
         "agent_id",
         "principal",

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from raftalloc.core.model import commands, events
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
 from raftalloc.core.model.saved_request import NO_REQUEUE
 from tests.core.oracle import admission
 from tests.core.oracle.admission import earliest_backfill_turn
@@ -34,9 +35,17 @@ def earliest_turn(world: World, pending):
     return min(turns, key=world.rank)
 
 
-def check_victim(world: World, event: events.Preempting) -> None:
+def check_victim(world: World, event: events.Preempting, command=None) -> None:
     """A victim must be eligible, and get its grace period."""
     live, settings = world.live[event.allocation_id], world.queue
+    if event.preemptor == FOR_NODE:
+        _check_drain_notice(world, live, event, command)
+        return
+    if event.preemptor == FOR_CLOSED_WINDOW:
+        assert isinstance(command, commands.CancelReservation)
+        ends = world.now_ms + settings.grace_ms, live.ends_ms, live.preempt_ms
+        assert event.deadline_ms == min(filter(None, ends))
+        return
     reservation = world.reservations.get(event.preemptor)
     if reservation and live.has_imposed_end and event.deadline_ms >= live.ends_ms:
         _check_imposed_notice(world, live, event, reservation.made)
@@ -63,6 +72,19 @@ def check_victim(world: World, event: events.Preempting) -> None:
             claims = {wait.claim_id: wait for wait in world.waits.values()}
             preemptor = claims.get(event.preemptor) or world.waiting[event.preemptor].queued
             assert live.grant.priority < preemptor.priority
+
+
+def _check_drain_notice(world: World, live: Live, event: events.Preempting, command) -> None:
+    """The deadline must be that of a drain under the allocation or its gang, and near."""
+    assert event.deadline_ms <= world.now_ms + world.queue.grace_ms
+    if isinstance(command, commands.RemoveNode):
+        assert command.node_id in live.grant.suppliers
+        return
+    gang_id = live.grant.wish.gang_id
+    gang = [each for each in world.live.values() if gang_id and each.grant.wish.gang_id == gang_id]
+    rows = [world.rows[name] for each in (live, *gang) for name in each.grant.suppliers]
+    deadlines = [max(row.deadline_ms, world.now_ms) for row in rows if row.deadline_ms]
+    assert max(event.deadline_ms, world.now_ms) in deadlines
 
 
 def _check_imposed_notice(

@@ -565,7 +565,9 @@ class World(Limits, QueueOrder, NodeLoad):
                 live.replacement = live.migrate_ms = 0
             case events.Preempting():
                 live = self.live[event.allocation_id]
-                live.preempt_ms, live.preemptor = event.deadline_ms, event.preemptor
+                live.preempt_ms = event.deadline_ms
+                if live.preemptor != FOR_CLOSED_WINDOW:
+                    live.preemptor = event.preemptor
             case events.Spared():
                 live = self.live[event.allocation_id]
                 live.preempt_ms = live.preemptor = 0

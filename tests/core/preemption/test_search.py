@@ -228,8 +228,8 @@ def test_exhausted_budget_does_not_notify_an_overrun_victim_again():
 )
 def test_only_an_atomic_request_exceeds_the_hourly_cap(fields, victims):
     harness = PreemptionHarness(node("a", cpu=8), low(cpu=1, count=8), per_hour=2)
-    assert len(run(harness, urgent(**fields))[1]) == victims
-    assert run(harness, urgent("other", cpu=1))[0] == 0
+    assert len(run(harness, urgent(priority=commands.HIGH, **fields))[1]) == victims
+    assert run(harness, urgent("other", priority=commands.HIGH, cpu=1))[0] == 0
 
 
 def test_anti_affine_requests_claim_different_nodes():
@@ -276,7 +276,9 @@ def test_explain_names_the_cause(holder, request_fields, settings, rule, words):
 
 
 def test_explain_names_the_hourly_cap():
-    harness = PreemptionHarness(node("a", cpu=2), low(cpu=1, count=2), urgent(cpu=1), per_hour=1)
-    request = harness.submit(urgent(cpu=1)).subject
+    harness = PreemptionHarness(
+        node("a", cpu=2), low(cpu=1, count=2), urgent(priority=commands.HIGH, cpu=1), per_hour=1
+    )
+    request = harness.submit(urgent(priority=commands.HIGH, cpu=1)).subject
     blocker = explain_pending(harness.state, request).blockers[-1]
     assert (blocker.rule, blocker.subject) == ("hourly_cap", "batch")

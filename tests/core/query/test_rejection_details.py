@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftalloc.core.model.commands import (
@@ -15,8 +17,9 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.rejections import describe, suggest_remedy
 from raftalloc.core.query.rejection_details import add_rejection_details
+from raftalloc.server.convert import explain
 from tests.core.support.commands import allocate, node, not_none, reserve
-from tests.core.support.harness import Harness
+from tests.core.support.harness import DAY, HOUR, Harness
 
 ALICE, BOB = Origin("alice"), Origin("bob")
 
@@ -55,3 +58,29 @@ def test_rejection_within_one_principal_concerns_the_agent(harness: Harness):
         add_rejection_details(harness.state, CommandEnvelope(command, ALICE), rejected) == rejected
     )
     assert (rejected.code, rejected.field) == ("WRONG_OWNER", "agent_id")
+
+
+def remedy_for(harness: Harness, command: Command, origin: Origin = ALICE) -> str:
+    rejected = not_none(harness.submit(command, origin=origin).rejection)
+    return suggest_remedy(
+        add_rejection_details(harness.state, CommandEnvelope(command, origin), rejected)
+    )
+
+
+def test_tentative_is_suggested_only_if_it_books_the_window():
+    harness = Harness(node("n", ("A",)), allocate(gpu=1000))
+    booking = reserve(gpu=1000, start_ms=7 * DAY, duration_ms=HOUR)
+    assert "tentative=True" in remedy_for(harness, booking)
+    assert harness.submit(replace(booking, tentative=True)).rejection is None
+    assert "tentative" not in remedy_for(harness, booking)
+
+
+def test_rejection_and_explanation_name_the_reservation_of_the_workflow():
+    harness = Harness(node("n", ("A",), cpu=8))
+    harness.submit(reserve("audit", gpu=1000, start_ms=0, duration_ms=HOUR), origin=ALICE)
+    request = allocate(gpu=1000, cpu=2)
+    changes = explain.for_request(harness.state, request, "alice", 0).changes
+    assert [(each.what, each.subject) for each in changes] == [("DRAW", "1")]
+    assert "reservation_id=1" in remedy_for(harness, request)
+    assert "reservation" not in remedy_for(harness, request, BOB)
+    assert harness.submit(replace(request, reservation_id=1), origin=ALICE).rejection is None

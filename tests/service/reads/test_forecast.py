@@ -22,7 +22,8 @@ from raftalloc.service.reads.forecast import (
     Forecast,
     forecast,
 )
-from tests.core.support.harness import new_state
+from tests.core.support import commands as build
+from tests.core.support.harness import DAY, HOUR, SECOND, Harness, new_state
 from tests.marks import campaign
 from tests.service.support.fakes import cpu_request, node
 
@@ -162,16 +163,39 @@ def test_simulation_stops_once_its_targets_are_resolved():
     assert part.until_ms < whole.until_ms
 
 
-def test_notified_victims_end_and_no_others_are_preempted():
+def test_notified_victims_end_and_so_do_imminent_ones():
     serve = commands.SetQueue(preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=60_000)
     old: list[commands.Command] = [node(cpu=4), cpu_request("a", cpu=2, priority=1)]
     young = [cpu_request("a", cpu=2, priority=1, duration_ms=900_000)]
     high = [cpu_request("b", cpu=2, priority=4, wait_ms=3_600_000) for _ in range(2)]
     state = state_after((0, [serve, *old]), (61_000, young), (62_000, high))
     found = forecast(state)
-    assert found.starts == {3: START_MS + 67_000, 4: START_MS + 961_000}
+    assert found.starts == {3: START_MS + 67_000, 4: START_MS + 132_000}
     assert found.assumptions[-1].startswith("no new preemptions start")
 
 
 def test_request_that_was_not_pending_has_no_estimate():
     assert forecast(state_after((0, [node()]))).estimate(77).start_ms == 0
+
+
+PREEMPT_AND_RECLAIM = commands.SetQueue(
+    preemption=commands.LOWER_PRIORITY, reclaim=commands.RECLAIM_NOMINAL
+)
+
+
+@pytest.mark.parametrize("rules", [5, 6])
+def test_victim_searches_do_not_use_up_the_simulation(rules):
+    harness = Harness(PREEMPT_AND_RECLAIM, build.node("n", cpu=8), rules=rules, replicas=None)
+    for number in range(1, 25):
+        request = build.allocate(f"a{number}", cpu=2, duration_ms=2 * HOUR, wait_ms=DAY)
+        harness.submit_at(number * SECOND, request)
+    hours = sorted(start_ms // HOUR for start_ms in forecast(harness.state).starts.values())
+    assert hours == sorted([2, 4, 6, 8, 10] * 4)
+
+
+def test_estimate_includes_a_preemption_that_awaits_the_minimum_run_time():
+    urgent = build.allocate("b", cpu=8, priority=commands.HIGH, wait_ms=DAY)
+    state = Harness(
+        PREEMPT_AND_RECLAIM, build.node("n", cpu=8), build.allocate(cpu=8), urgent
+    ).state
+    assert forecast(state).starts == {2: state.now_ms + 90 * SECOND}

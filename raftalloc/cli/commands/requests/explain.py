@@ -70,6 +70,9 @@ def explain(
     show_explanation(connection, request)
 
 
+_EARLY_ENDS = {"DRAINED": "of a drain", "RESERVATION_ENDED": "its reservation ends early"}
+
+
 def show_explanation(connection: Connection, request: allocator_pb2.ExplainRequest) -> None:
     """Fetch and print an explanation, then exit with 1 unless the request fits."""
 
@@ -132,7 +135,7 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
     filtered = ", ".join(f"{count} by {name}" for name, count in response.filtered.items() if count)
     nodes = f"{response.feasible_count} of {response.nodes_count} nodes are feasible"
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
-    if not (is_paused or _is_pool_victim(response.decision)):  # Neither searches for nodes.
+    if not (is_paused or _has_lost_its_place(response.decision)):  # Neither searches for nodes.
         output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
     if not _verdict_says_all(response):
         print_blockers(response)
@@ -161,7 +164,7 @@ def _verdict_says_all(response: allocator_pb2.ExplainResponse) -> bool:
     ]
 
 
-def _is_pool_victim(decision: allocator_pb2.Decision) -> bool:
+def _has_lost_its_place(decision: allocator_pb2.Decision) -> bool:
     return decision.event == "Preempting" and not (decision.preemptor_id or decision.quota)
 
 
@@ -190,8 +193,9 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
         cause = "exhausted a budget" if is_spent else "exceeded its limits"
         name = f"{name}{where}, because quota {decision.quota} {cause}"
         where = ""
-    elif _is_pool_victim(decision):
-        name = f"{name}{where}, because of a pool move"
+    elif _has_lost_its_place(decision):
+        causes = [_EARLY_ENDS[each.code] for each in response.blockers if each.code in _EARLY_ENDS]
+        name = f"{name}{where}, because {causes[0] if causes else 'of a pool move'}"
         where = ""
     output.print_line(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",

@@ -36,6 +36,7 @@ from raftalloc.core.model.events import (
     Queued,
     Stayed,
 )
+from raftalloc.core.model.events.preemption import FOR_NODE
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.records import DONE, Outcome
@@ -213,7 +214,9 @@ def check_allocation(state: State, row: int) -> Rejection | None:
         return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id, numbers)
     # The victim of an exceeded quota has a deadline but no preemptor. With the rule `minimal_victims`
     # it is rejected like any other victim; without it, it may migrate.
-    if allocations.get(row, "preempt_ms" if state.rules.minimal_victims else "preemptor"):
+    is_victim = allocations.get(row, "preempt_ms" if state.rules.minimal_victims else "preemptor")
+    # A drain's victim may still move, which is all that the drain needs.
+    if is_victim and allocations.get(row, "preemptor") != FOR_NODE:
         return Rejection(rejections.NOT_MIGRATABLE, "preempt_ms", allocation_id)
     for field in ("replacement", "replaces"):
         if other_id := allocations.get(row, field):

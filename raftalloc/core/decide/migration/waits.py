@@ -149,7 +149,7 @@ class DrainWaits:
             among = Constraint("node_id", IN, tuple(state.fleet.ids_for_rows(rows)))
             request = replace(request, constraints=(*request.constraints, among))
         # A wait's hold does not count on what draws free.
-        eligible = eligible_victims(state) & (column(state, "reservation_id") == 0)
+        eligible = eligible_victims(state, request) & (column(state, "reservation_id") == 0)
         plan = find_plan(state, request, remaining=1, eligible=eligible)
         # A plan has no victims if those of other requests free enough. There is nothing to claim then.
         return plan if plan and plan.victims else None

@@ -17,10 +17,10 @@ from dataclasses import replace
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.decide.allocations import build_ended_event
+from raftalloc.core.decide import forced_ends
 from raftalloc.core.decide.migration.drains import evacuate
 from raftalloc.core.model.constraints import satisfies
-from raftalloc.core.model.events import DRAINED, MIGRATED, Event
+from raftalloc.core.model.events import DRAINED, Event
 from raftalloc.core.model.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
 from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.model.waits import CapacityWaitEnded
@@ -103,10 +103,8 @@ def retry(state: State, node_id: str) -> Events:
     allocations = state.allocations
     supplier = state.fleet.row(node_id)
     if 0 < eviction.deadline_ms <= state.now_ms:
-        for allocation_id in misplaced_ids(state, supplier):
-            row = allocations.row(allocation_id)
-            has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
-            yield build_ended_event(state, row, MIGRATED if has_moved else DRAINED)
+        ids = misplaced_ids(state, supplier)
+        yield from forced_ends.end_all(state, ids, DRAINED, completes_moves=True)
     yield from _attempt(state, eviction)
     # Victims can remain on other nodes: the rest of a gang that lost members here.
     is_over = not misplaced_ids(state, supplier) and eviction.eviction_id not in allocations.victims

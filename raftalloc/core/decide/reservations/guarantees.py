@@ -29,7 +29,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.decide.reservations import shared_draws
+from raftalloc.core.decide.reservations import early_close, shared_draws
 from raftalloc.core.decide.reservations.relocation import (
     move_to_smaller_node,
     place_resources,
@@ -113,6 +113,7 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
         yield from _preempt(state, reservation)
         yield from _update_wait(state, reservation)
         yield from shared_draws.give_notice(state, reservation)
+        yield from early_close.give_notice(state, reservation)
     next_ms = _next_check_ms(state, reservation)
     if next_ms != reservation.check_ms:
         yield ReservationChecked(reservation_id, next_ms)

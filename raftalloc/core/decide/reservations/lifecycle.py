@@ -7,11 +7,17 @@ A booking plan has one reservation slot for each node.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 
 from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
-from raftalloc.core.decide.reservations import guarantees, maintenance, moving_aside, shared_draws
+from raftalloc.core.decide.reservations import (
+    early_close,
+    guarantees,
+    maintenance,
+    moving_aside,
+    shared_draws,
+)
 from raftalloc.core.decide.reservations.fallbacks import fallback_ids
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
@@ -290,8 +296,16 @@ def end_group(state: State, group: list[Reservation], reason: str) -> Generator[
         yield from end_reservation(state, reservation, reason)
 
 
-def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
-    """End a reservation early at its owner's request. For a template, end its bookings too."""
+def _end_fallbacks(state: State, group: list[Reservation]) -> Iterator[Event]:
+    """End a reservation's draws on other nodes without notice, as rules 5 do."""
+    for allocation_id in fallback_ids(state, group[0]):
+        yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
+
+
+def cancel_reservation(
+    state: State, command: CancelReservation, origin: Origin, operator: str = ""
+) -> Decision:
+    """End a reservation early, for its owner or an `operator`. For a template, end its bookings too."""
     reservations = state.reservations
     reservation_id = command.reservation_id
     # The ID names a reservation or a template. An unnamed conditional template is dropped once it is
@@ -310,8 +324,10 @@ def cancel_reservation(state: State, command: CancelReservation, origin: Origin)
     if owner.principal != origin.principal:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
     for group in groups:
-        for allocation_id in fallback_ids(state, group[0]):
-            yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
+        if state.rules.announced_ends:
+            yield from early_close.release_draws(state, group, operator or origin.principal)
+        else:
+            yield from _end_fallbacks(state, group)
         yield from end_group(state, group, CANCELLED)
     # A series, or a template that is not booked yet.
     if reservation_id in state.templates.by_id:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.reservations import in_place, templates
+from raftalloc.core.decide.reservations import early_close, in_place, templates
 from raftalloc.core.decide.reservations.lifecycle import (
     book,
     build_planner,
@@ -102,6 +102,8 @@ def _change_in_place(
         if isinstance(limited, Rejection):
             return limited
     yield templates.build_defined_event(state, command, old.reservation_id, owner)
+    if end_ms != old_end_ms:
+        yield from early_close.withdraw_notices(state, group)
     yield from end_group(state, change.dropped, REPLACED)
     for changed in change.kept:
         yield changed

@@ -4,8 +4,8 @@ When the reservation ends, each such draw is *detached*: it keeps its place as a
 is charged to its own quota. `preemption.imposed_ends` then checks it against later reservations.
 
 A draw that its own quota cannot take is preempted instead. It gets its notice one grace period before the
-window closes. If the reservation ends early, or the quota fills up after that, there is no time for a grace
-period, because a limit is never exceeded.
+window closes. If the quota fills up after that, there is no time for a grace period, because a limit is
+never exceeded. `early_close` handles a cancellation.
 
 Only draws that were granted with the rule `revocable_ends` are marked as shared.
 """
@@ -13,7 +13,7 @@ Only draws that were granted with the rule `revocable_ends` are marked as shared
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -67,8 +67,10 @@ def give_notice(state: State, reservation: Reservation) -> Iterator[Event]:
             yield build_preempting_event(state, row, get(row, "reservation_id"), end_ms)
 
 
-def detach_all(state: State, reservations: Sequence[Reservation]) -> Iterator[Event]:
-    """Detach or preempt the shared draws of reservations that are about to end."""
+def detach_continuing(
+    state: State, reservations: Sequence[Reservation]
+) -> Generator[Event, None, list[int]]:
+    """Detach the shared draws that their own quotas can take, and return the rows of the others."""
     get = state.allocations.get
     # One whose own duration is over ends with the reservation.
     rows = [
@@ -81,7 +83,14 @@ def detach_all(state: State, reservations: Sequence[Reservation]) -> Iterator[Ev
         if get(row, "preemptor") == get(row, "reservation_id"):
             yield build_spared_event(state, get(row, "id"))
         yield from ensure_quota(state, state.strings.text(get(row, "agent_type")))
-        yield _build_detached_event(state, row)
+        yield build_detached_event(state, row)
+    return list(refused)
+
+
+def detach_all(state: State, reservations: Sequence[Reservation]) -> Iterator[Event]:
+    """Detach or preempt the shared draws of reservations that are about to end."""
+    get = state.allocations.get
+    refused = yield from detach_continuing(state, reservations)
     # A gang is requeued as a whole only if all its members have a notice when the first ends.
     for row in refused:
         if not 0 < get(row, "preempt_ms") <= state.now_ms:
@@ -93,7 +102,7 @@ def detach_all(state: State, reservations: Sequence[Reservation]) -> Iterator[Ev
             yield requeued
 
 
-def _build_detached_event(state: State, row: int) -> Detached:
+def build_detached_event(state: State, row: int) -> Detached:
     ended = build_ended_event(state, row, reason="")
     reservation_id = state.allocations.get(row, "reservation_id")
     return Detached(

@@ -158,6 +158,8 @@ class Stayed:
 class Detached:
     """A draw outlived the shared reservation that it had not named, and is now charged to its own quota.
 
+    A draw with a notice for its cancelled reservation is detached too, but stays charged as before.
+
     Attributes:
         allocation_id: The allocation, which remains active.
         reservation_id: The reservation, which is ending.

@@ -3,6 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
+
+FOR_NODE: Final = -(1 << 30)
+"""The preemptor of work that must leave its node or provider. No budget has so low a number."""
+FOR_CLOSED_WINDOW: Final = FOR_NODE - 1
+"""The preemptor of work whose reservation was cancelled or shortened."""
+
+
+def is_budget_preemptor(preemptor: int) -> bool:
+    """Return whether a notice is for an exhausted budget."""
+    return FOR_NODE < preemptor < 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,7 +22,7 @@ class Sought:
 
     Attributes:
         request_id: The pending request.
-        next_ms: Time of the next search.
+        next_ms: Time of the next search if nothing changes, or 0 if only a change can help.
     """
 
     request_id: int
@@ -25,7 +36,7 @@ class Preempting:
     Attributes:
         allocation_id: The victim.
         preemptor: ID of the preempting request, reservation, pool eviction or migration claim; 0 for
-            an exceeded quota, negative for an exhausted budget.
+            an exceeded quota, negative for an exhausted budget, a drain or a reservation that ends early.
         deadline_ms: Time when the victim ends, unless it is released or spared first.
         agent_id: The victim's agent.
         workflow_id: The victim's workflow.

@@ -91,7 +91,10 @@ def describe(rejection: Rejection) -> str:
         values["name"] = f" ({reserved.name})" if reserved.name else ""
         since = f"from {format_utc(reserved.start_ms)}" if reserved.start_ms else "now"
         template = template.replace(" in use", " in use or reserved")
-        template += f"; reservation {reserved.reservation_id}{{name}} holds this quota {since}"
+        held = "quota" if rejection.code == QUOTA_EXCEEDED else "capacity"
+        template += f"; reservation {reserved.reservation_id}{{name}} holds this {held} {since}"
+    if rejection.fits_tentatively:
+        template += "; running work without a duration may still hold it then"
     if rejection.unready:
         values["unready"] = describe_unready(rejection.unready)
         template += "; {unready}"
@@ -114,7 +117,11 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     _, remedy = _select_wording(rejection)
     if _exceeds_whole_limit(rejection):
         return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
-    if rejection.unready and not rejection.number(EARLIEST_START):
+    if rejection.fits_tentatively:
+        return (
+            "book it with tentative=True (`--tentative`), which counts on that work ending in time"
+        )
+    if rejection.unready and not (rejection.number(EARLIEST_START) or rejection.reserved):
         return suggest_return(rejection.unready)
     if rejection.number(EARLIEST_START):
         return "book that window with `--start earliest`, or reserve less"

@@ -25,7 +25,7 @@ class UnreadyNode:
 
 @dataclass(frozen=True, slots=True)
 class ReservedQuota:
-    """A reservation that keeps quota from a request. `start_ms` is 0 once it is open."""
+    """A reservation that keeps quota or capacity from a request. `start_ms` is 0 once it is open."""
 
     reservation_id: int
     name: str
@@ -39,7 +39,8 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready` and `reserved` are added to replies and never stored. `blocker` is only passed on to the `Refused` event.
+    `unready`, `reserved` and `fits_tentatively` are added to replies and never stored.
+    `blocker` is only passed on to the `Refused` event.
     """
 
     code: str
@@ -50,6 +51,7 @@ class Rejection:
     blocker: str = dataclasses.field(default="", compare=False, repr=False)
     unready: tuple[UnreadyNode, ...] = dataclasses.field(default=(), repr=False)
     reserved: ReservedQuota | None = dataclasses.field(default=None, repr=False)
+    fits_tentatively: bool = dataclasses.field(default=False, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""

@@ -30,7 +30,14 @@ from raftalloc.core.model.card_memory import node_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
 from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.events import CORDONED, LOST, READY, NodeRegistered, NodeThrottled
+from raftalloc.core.model.events import (
+    CORDONED,
+    DRAINING,
+    LOST,
+    READY,
+    NodeRegistered,
+    NodeThrottled,
+)
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
@@ -58,6 +65,7 @@ class Fleet:
         registered: Each row's latest registration.
         states: Each row's state, such as `READY` or `LOST`.
         deadlines_ms: Each row's drain deadline or the end of its maintenance, or 0.
+        timed_drains: The draining rows that have a deadline. Derived.
         allocations: The number of allocations on each row.
         serials: Each row's place in the order of registration. `serial` is the same as an array.
         device_held: The GPU units that are set aside but not allocated. Neither they nor `device_used`
@@ -82,6 +90,7 @@ class Fleet:
         self.registered: list[NodeRegistered | None] = []
         self.states: list[int] = []
         self.deadlines_ms: list[int] = []
+        self.timed_drains: dict[int, None] = {}
         self.allocations = array("q")
         self.serials: list[int] = []
         self.free_rows: list[int] = []
@@ -329,6 +338,9 @@ class Fleet:
         """Set a row's state and drain deadline, cancelling any drain retry."""
         self.states[row] = state
         self.deadlines_ms[row] = deadline_ms
+        self.timed_drains.pop(row, None)
+        if state == DRAINING and deadline_ms:
+            self.timed_drains[row] = None
         self.drains.pop(row, None)
         self.is_ready[row] = state == READY
         self._clear_eligibility()
@@ -372,6 +384,7 @@ class Fleet:
         self.registered[row] = None
         self._set_attributes(row, {})
         self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
+        self.timed_drains.pop(row, None)
         self.serial[row] = 0
         self.is_node[row] = self.is_ready[row] = self.is_elastic[row] = False
         self.matrix.set_capacity(row, {})
@@ -411,6 +424,9 @@ class Fleet:
         self.registered = list(registered)
         self.states = states
         self.deadlines_ms = deadlines_ms
+        self.timed_drains = {
+            row: None for row in range(rows) if states[row] == DRAINING and deadlines_ms[row]
+        }
         self.serials = serials
         self.allocations = array("q", bytes(8 * rows))  # Zeros.
         self.ids = [event.node_id if event else "" for event in registered]

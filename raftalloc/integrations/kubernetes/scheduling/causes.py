@@ -111,7 +111,7 @@ def _describe_requirement(requirement: Requirement, candidates: Collection[Node]
 def describe_preemptor(view: View, victim: Pod, allocation: Allocation) -> str:
     """Say for what a pod is preempted. Only a workload of its own namespace is named."""
     if allocation.preemptor_id <= 0:
-        return "to enforce a quota or budget"
+        return "to enforce a quota or budget, a drain or the end of a reservation"
     preemptor = view.allocations.get(allocation.preemptor_id)
     subject = parse_agent(preemptor.agent_id) if preemptor else None
     if not (preemptor and subject) or subject.namespace != victim.namespace:

@@ -54,6 +54,14 @@ SPECS: Final = (
                 "release allocations, or raise the nominal quota or the borrowing and lending limits",
             ),
             Variant(
+                "extension_ms",
+                (
+                    "cannot extend the allocation above the limit of quota {subject}: it has {asked} of "
+                    "{kind}, {used} would still be in use, limit {limit}"
+                ),
+                "release other allocations of the quota, or raise it",
+            ),
+            Variant(
                 "caller",
                 "quota {subject} allows no calls, because its limit on {kind} is 0",
                 "raise the limit",

@@ -1,0 +1,43 @@
+"""Tell `settle` when the notices of drains may be out of date (see `decide.drain_notices`)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftalloc.core.model import events
+from raftalloc.core.model.events.preemption import FOR_NODE
+from raftalloc.core.model.pools import PoolEviction
+from raftalloc.core.model.recovery import SchedulingResumed
+from raftalloc.core.state.root import State
+
+CAUSES: Final = dict.fromkeys(
+    (
+        events.LeaderTook,
+        events.Migrating,
+        events.NodeStateChanged,
+        events.QueueSet,
+        events.Resized,
+        events.RulesSwitched,
+        events.Spared,
+        events.Stayed,
+        PoolEviction,
+        SchedulingResumed,
+    )
+)
+"""The events that can change which allocations must leave, or when. So can a moved end."""
+
+
+def on_entry(state: State, previous_ms: int) -> None:
+    """Request a review if the grace period before a deadline has just begun."""
+    grace_ms = state.queue.settings.grace_ms
+    state.freed.needs_drain_review = any(
+        previous_ms < deadline_ms - grace_ms <= state.now_ms
+        for deadline_ms in state.eviction_deadlines()
+    )
+
+
+def on_change(state: State) -> None:
+    """Request a review if any notice could be due or withdrawn."""
+    may_have_deadline = state.fleet.timed_drains or state.pools.evictions
+    if state.rules.announced_ends and (may_have_deadline or FOR_NODE in state.allocations.victims):
+        state.freed.needs_drain_review = True

@@ -1,0 +1,103 @@
+"""Decide when a failed victim search is repeated (the rule `prompted_searches`).
+
+The search becomes dormant. `evolve.search_wakeups` wakes it after any event that could change its result.
+This module finds the first change that time alone brings, for which there is no event. Ageing needs
+nothing here, because it emits `Aged`.
+
+A repeat comes a whole number of `SEARCH_INTERVAL_MS` after the last search. That bounds the cost on a
+busy cluster, and keeps one change from making every search due at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.model.commands import NO_RECLAIM, RECLAIM_FAIR
+from raftalloc.core.model.events import HOUR_MS, Queued
+from raftalloc.core.model.grades import preemptor_grade
+from raftalloc.core.preemption.eligibility import column, grades, is_under_hourly_cap
+from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
+from raftalloc.core.scheduler.backfill.precedence import search_may_pass
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
+from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.root import State
+
+
+def repeat_ms(searched_ms: int, from_ms: int) -> int:
+    """Return the first time from `from_ms` on at which a search may be repeated."""
+    intervals = -((searched_ms - from_ms) // SEARCH_INTERVAL_MS)
+    return searched_ms + max(intervals, 1) * SEARCH_INTERVAL_MS
+
+
+def unprompted_search_ms(state: State, queued: Queued) -> int:
+    """Return when a search that has just failed could succeed without any event, or 0 if never."""
+    possible = _possible_victims(state, queued)
+    if queued.terms.non_preempting or not possible.any():
+        return 0
+    times = [*protection_ends(state, possible), *_commitment_changes(state, queued)]
+    return repeat_ms(state.now_ms, min(times)) if times else 0
+
+
+def protection_ends(state: State, allocations: Mask) -> Iterator[int]:
+    """Yield when the minimum run time and the hourly limit next stop protecting one of the allocations."""
+    granted_ms = column(state, "granted_ms")[allocations]
+    yield from _first_after(granted_ms + state.queue.settings.min_run_ms, state.now_ms)
+    if not is_under_hourly_cap(state)[allocations].all():
+        yield _next_period_ms(state, HOUR_MS)
+
+
+def _possible_victims(state: State, queued: Queued) -> Mask:
+    """Select a superset of the allocations that a request's policy could ever let it preempt."""
+    possible: Mask = (column(state, "id") > 0) & (column(state, "protected") == 0)
+    work.spend(10 + len(possible) // 100)
+    reclaim = state.queue.settings.reclaim
+    if reclaim == RECLAIM_FAIR or (reclaim != NO_RECLAIM and state.quotas.lending.active):
+        return possible
+    rows = np.flatnonzero(possible)
+    possible[rows] = grades(state, rows) < preemptor_grade(queued)
+    return possible
+
+
+def _commitment_changes(state: State, queued: Queued) -> Iterator[int]:
+    """Yield when the plans, reservations and budgets that a search respects may leave it more."""
+    if state.has_budgets and state.reservations.by_id:
+        windows = work.counted(state.reservations.by_id.values(), 1)
+        may_draw = queued.reservation_id or state.shares_reservation(queued.agent_type)
+        if may_draw and any(window.open for window in windows):
+            yield state.now_ms + 1  # The rest of a window needs ever less of a budget.
+    protected = ProtectedStarts(state, queued)
+    plans = [
+        plan.event
+        for plan in work.counted(state.planned_starts.by_id.values(), 3)
+        if not search_may_pass(state, plan) and protected.includes(plan)
+    ]
+    plans += [hold.event for hold in work.counted(state.waits.holds.values(), 1)]
+    if plans and state.quotas.history.enabled:
+        yield _next_period_ms(state, SAMPLE_INTERVAL_MS)  # Decaying usage reorders the queue.
+    bookings = state.reservations.bookings
+    starts = [plan.start_ms for plan in plans] + bookings.starts()[:1].tolist()
+    if not starts:
+        return
+    # A search plans for a start after the grace period, so it sees an end that long before its event.
+    grace_ms = state.queue.settings.grace_ms
+    after_ms = max(state.now_ms + grace_ms, min(starts))
+    plan_ends = np.array([plan.end_ms for plan in plans], np.int64)
+    allocation_ends = column(state, "ends_ms")[column(state, "id") > 0]
+    for ends in (allocation_ends, plan_ends, bookings.columns.end_ms):
+        for end_ms in _first_after(ends[ends < FOREVER_MS], after_ms):
+            yield end_ms - grace_ms
+
+
+def _first_after(times: Column, after_ms: int) -> Iterator[int]:
+    later = times[times > after_ms]
+    if len(later):
+        yield int(later.min())
+
+
+def _next_period_ms(state: State, period_ms: int) -> int:
+    return (state.now_ms // period_ms + 1) * period_ms

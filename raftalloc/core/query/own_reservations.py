@@ -1,0 +1,49 @@
+"""Find the reservation that a blocked request was probably meant to draw from."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from raftalloc.core import work
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.scheduler.reservations.draws import named_draws
+from raftalloc.core.state.reservations.access import may_draw
+from raftalloc.core.state.root import State
+
+TRIED_MAX: Final = 4
+
+
+def find_drawable(state: State, queued: Queued) -> int:
+    """Return an open reservation of a request's workflow or agent type that would start it now, or 0."""
+    # A request that names a reservation cannot be requeued.
+    if queued.reservation_id or queued.requeue or state.recovery.paused_index:
+        return 0
+    of_workflow = []
+    of_type = []
+    for group_id, group in work.counted(state.reservations.groups.items(), 3):
+        booking = group.first.event
+        has_kind = any(kind in group.amounts.reserved for kind, _ in queued.demand)
+        if not (
+            group.first.open
+            and has_kind
+            and may_draw(state, booking, queued.principal, queued.agent_type)
+        ):
+            continue
+        if queued.workflow_id and booking.workflow_id == queued.workflow_id:
+            of_workflow.append(group_id)
+        elif booking.agent_type == queued.agent_type:
+            of_type.append(group_id)
+    candidates = (sorted(of_workflow) + sorted(of_type))[:TRIED_MAX]
+    return next((each for each in candidates if _would_start(state, queued, each)), 0)
+
+
+def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
+    draw = replace(queued, request_id=state.next_id, reservation_id=reservation_id)
+    if not isinstance(compile_request(state, draw), Demand):
+        return False
+    plan = named_draws.plan_in_turn(state, named_draws.mark_fleet_need(state, draw))
+    return not isinstance(plan, Rejection)
