@@ -20,6 +20,7 @@ from raftalloc.core.model.events import (
     Promised,
     Queued,
 )
+from raftalloc.core.model.events.preemption import is_budget_preemptor
 from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
@@ -67,7 +68,7 @@ def on_resumed(state: State) -> None:
     state.budgets.dirty_rows.update(dict.fromkeys(state.budgets.by_row))
     # The victims of a budget that was deleted have no account left.
     for preemptor in state.allocations.victims:
-        if preemptor < 0:
+        if is_budget_preemptor(preemptor):
             state.budgets.dirty_rows[preemptor_quota_row(preemptor)] = None
     state.planned_starts.mark_all_unchecked()
 
