@@ -63,7 +63,6 @@ class Ledger:
         self._bookings: dict[int, events.ReservationMade] = {}
         self._fitting: list[Attempt] = []
         self._searched_ms: dict[int, int] = {}
-        self._claim_starts: dict[int, int] = {}
 
     def mean_wait_ms(self, priority: int) -> float:
         """Return a priority's mean wait, including the waits that have not ended."""
@@ -72,10 +71,11 @@ class Ledger:
     def record(self, now_ms: int, batch: Sequence[events.Event]) -> None:
         """Account for the time since the previous entry, and then for this one's events."""
         self._advance(now_ms)
-        has_changed = any(not isinstance(e, events.Sought | events.Unpromised) for e in batch)
-        if has_changed:
-            self._searched_ms.clear()
+        has_changed = False
         for event in batch:
+            if not isinstance(event, events.Sought | events.Unpromised):
+                has_changed = True
+                self._searched_ms.clear()
             self._record_event(event)
         if has_changed:
             self._fitting = [each for each in self.waiting if self._fits(each.task)]
@@ -92,8 +92,6 @@ class Ledger:
 
     def _record_event(self, event: events.Event) -> None:
         match event:
-            case events.Promised(held=True):
-                self._claim_starts[event.request_id] = event.start_ms
             case events.Sought():
                 self._record_search(event.request_id)
             case events.Queued():
@@ -118,10 +116,7 @@ class Ledger:
                 self._bookings.pop(event.reservation_id, None)
 
     def _record_search(self, request_id: int) -> None:
-        previous_ms = self._searched_ms.get(request_id)
-        # A claim is reviewed just before its victims end, which is logged like a search.
-        review_ms = self._claim_starts.get(request_id, 0) - 1
-        if previous_ms and not previous_ms < review_ms <= self._now_ms:
+        if previous_ms := self._searched_ms.get(request_id):
             # The end of a minimum run time is a change that has no event.
             eligible_ms = (each.start_ms + self._min_run_ms for each in self.running)
             self.idle_searches += not any(previous_ms < at <= self._now_ms for at in eligible_ms)
