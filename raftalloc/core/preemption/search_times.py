@@ -1,8 +1,8 @@
 """Decide when a failed victim search is repeated (the rule `prompted_searches`).
 
 The search becomes dormant. `evolve.search_wakeups` wakes it after any event that could change its result.
-This module finds the first change that time alone brings, for which there is no event. Ageing needs
-nothing here, because it emits `Aged`.
+This module finds the first change that time alone brings, for which there is no event. Ageing emits
+`Aged`, so it needs only a log entry in which to happen.
 
 A repeat comes a whole number of `SEARCH_INTERVAL_MS` after the last search. That bounds the cost on a
 busy cluster, and keeps one change from making every search due at once.
@@ -23,6 +23,7 @@ from raftalloc.core.preemption.eligibility import column, grades, is_under_hourl
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
+from raftalloc.core.scheduler.order.ageing import REVIEWS_PER_INTERVAL
 from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
@@ -41,6 +42,15 @@ def unprompted_search_ms(state: State, queued: Queued) -> int:
         return 0
     times = [*protection_ends(state, possible), *_commitment_changes(state, queued)]
     return repeat_ms(state.now_ms, min(times)) if times else 0
+
+
+def ageing_review_ms(state: State) -> int:
+    """Return when ageing could next lift a dormant request above another's plan, or 0."""
+    ageing_ms = state.queue.settings.ageing_ms
+    has_rivals = state.planned_starts.by_id and len(state.queue.requests) > 1
+    if not (ageing_ms and has_rivals and state.dormant_searches.requests):
+        return 0
+    return _next_period_ms(state, max(ageing_ms // REVIEWS_PER_INTERVAL, SEARCH_INTERVAL_MS))
 
 
 def protection_ends(state: State, allocations: Mask) -> Iterator[int]:

@@ -274,6 +274,7 @@ def _stop_preempting(state: State) -> None:
     if _may_preempt(state):
         settings = state.queue.settings
         state.queue.settings = replace(settings, preemption=NO_PREEMPTION, reclaim=NO_RECLAIM)
+        state.dormant_searches.requests.clear()
 
 
 def apply_assumptions(state: State) -> None:

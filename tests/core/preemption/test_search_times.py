@@ -43,13 +43,27 @@ def release(harness):
     harness.release(held.subject)
 
 
+def batch_release(harness):
+    harness.submit(node("n", cpu=20), low(cpu=4), urgent(cpu=1, count=16), urgent(cpu=20))
+    harness.advance(100 * SECOND)
+    harness.release(*range(2, 18))
+
+
+def batch_expiry(harness):
+    expiring = urgent(cpu=1, count=16, duration_ms=2 * MINUTE)
+    harness.submit(node("n", cpu=20), low(cpu=4), expiring, urgent(cpu=20))
+
+
 def new_nominal_quota(harness):
     harness.submit(allocate(cpu=4), allocate("b", cpu=4, wait_ms=DAY))
     harness.advance(100 * SECOND)
     harness.submit(quotas(team("b", nominal={"cpu": 4})))
 
 
-@pytest.mark.parametrize("scenario", [minimum_run_time, hourly_limit, release, new_nominal_quota])
+@pytest.mark.parametrize(
+    "scenario",
+    [minimum_run_time, hourly_limit, release, batch_release, batch_expiry, new_nominal_quota],
+)
 def test_victims_are_notified_when_polling_would_notify_them(scenario, monkeypatch):
     def notices():
         harness = Harness(SETTINGS, node("n", cpu=4), now_ms=55 * MINUTE)

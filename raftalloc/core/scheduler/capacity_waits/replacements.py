@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.events.preemption import FOR_NODE
 from raftalloc.core.model.quantities import GPU, GPU_COLUMN
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest, decode_saved_request
 from raftalloc.core.quota.model_usage import allocation_models, charged_parts, limited_models
@@ -123,8 +124,9 @@ def competes(state: State, row: int, deadline_ms: int) -> bool:
         return False
     if get(row, "reservation_id"):
         return False  # Its reservation competes for it.
-    if get(row, "preempt_ms") or get(row, "replacement") or get(row, "replaces"):
-        return False  # It is a victim, or already part of a migration.
+    is_victim = get(row, "preempt_ms") and get(row, "preemptor") != FOR_NODE
+    if is_victim or get(row, "replacement") or get(row, "replaces"):
+        return False  # A move cannot save it, or it is already part of a migration.
     if 0 < deadline_ms <= state.now_ms:
         return False  # Its time to leave is already up.
     # One that ends by itself before the deadline, or else within a grace period, needs no place.
