@@ -27,9 +27,11 @@ class FleetTurns:
         self._state = state
         self.groups_by_slot: dict[int, list[Group]] = {}
         self._failed: dict[tuple[Group, int], list[Queued]] = {}  # By group and bucket family.
-        if state.rules.ordinary_draws and state.queue.buckets.draws:
+        if not state.rules.ordinary_draws:
+            return
+        if state.queue.buckets.draws:
             self._add_named()
-        if state.rules.ordinary_draws and state.reservations.shared:
+        if state.reservations.shared:
             self._add_shared()
 
     @property

@@ -56,6 +56,7 @@ from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, Wai
 from raftalloc.core.scheduler.reservations.draws.unreserved import (
     DrawPlan,
     check_bypassed_quotas,
+    drawn_kinds,
     largest_amounts,
     split_request,
 )
@@ -226,10 +227,9 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
 
 def _is_mixed(state: State, group: Group, option: Queued) -> bool:
     """Return whether an option would draw some kinds from a group, and take others from the fleet."""
-    if not state.rules.ordinary_draws:
-        return False
-    reserved_count = sum(kind in group.amounts.reserved for kind, _ in option.demand)
-    return 0 < reserved_count < len(option.demand)
+    drawn = drawn_kinds(state, group)
+    drawn_count = sum(kind in drawn for kind, _ in option.demand)
+    return 0 < drawn_count < len(option.demand)
 
 
 def _plan(state: State, group: Group, options: list[Option], members: int) -> Draw | None:
@@ -311,7 +311,7 @@ def _fits_if_undrawn(
 def _reserved_part(state: State, group: Group, option: Queued) -> Queued | None:
     """Return what an option would draw, or None if it could never get its unreserved kinds."""
     reserved, rest = split_request(state, largest_amounts(group), option)
-    if rest is None or not state.rules.ordinary_draws:
+    if rest is None or not _is_mixed(state, group, option):
         return option
     payer = group.first.event.agent_type
     if check_bypassed_quotas(state, payer, rest):

@@ -30,6 +30,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.reservations.draws.unreserved import drawn_kinds
 from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.reservations.table import Group
@@ -85,9 +86,8 @@ class WaitingSharers:
 
     def smallest(self, group: Group) -> list[tuple[str, int]]:
         """Return the `(kind, amount)` that every one of the requests would draw at least."""
-        if not self._state.rules.ordinary_draws:
-            return self._smallest
-        return [pair for pair in self._smallest if pair[0] in group.amounts.reserved]
+        drawn = drawn_kinds(self._state, group)
+        return [pair for pair in self._smallest if pair[0] in drawn]
 
     def may_fit(self, group: Group) -> bool:
         """Return False if what remains of a group is too little for the whole of any sharer's request."""
@@ -115,9 +115,8 @@ class WaitingSharers:
     def _is_mixed(self, group: Group, amounts: dict[str, int]) -> Mask:
         """Select the buckets that may draw up to `amounts` and take other kinds from the fleet."""
         state = self._state
-        if not state.rules.ordinary_draws:
-            return np.zeros(len(self._slots), np.bool_)
-        is_reserved = np.array([kind in group.amounts.reserved for kind in state.kinds.names])
+        drawn = drawn_kinds(state, group)
+        is_reserved = np.array([kind in drawn for kind in state.kinds.names])
         is_needed = self._needs > 0
         is_mixed: Mask = state.queue.buckets.has_alternatives[self._slots] > 0
         is_mixed |= is_needed[:, is_reserved].any(axis=1) & is_needed[:, ~is_reserved].any(axis=1)

@@ -7,6 +7,7 @@ the same node's free capacity. Without the rule, every kind must be reserved.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -83,6 +84,11 @@ def needs_fleet(state: State, queued: Queued) -> bool:
     if not reserved:  # A template for whole nodes has no amounts until it is booked.
         return any(state.kinds.scope(kind) != NODE for kind, _ in queued.demand)
     return any(kind not in reserved for kind, _ in queued.demand)
+
+
+def drawn_kinds(state: State, group: Group) -> Container[str]:
+    """Return the kinds that a sharer must get from a group, and not from the fleet. Older rules say all."""
+    return group.amounts.reserved if state.rules.ordinary_draws else state.kinds.names
 
 
 def largest_amounts(group: Group) -> Vector:
