@@ -67,7 +67,8 @@ def respected_plans(world: World, source: Source) -> list[events.Promised]:
 
 def _binding_part(world: World, source: Source, plan: events.Promised) -> events.Promised:
     """Zero the spare kinds of a plan, unless they are certainly kept from a request."""
-    is_brief = source.duration_ms <= (world.queue.ageing_ms or events.QueueSet().ageing_ms)
+    interval_ms = world.queue.ageing_ms or events.QueueSet().ageing_ms
+    is_brief = source.duration_ms <= interval_ms * (4 if plan.expires_ms else 1)
     may_be_awaited = any(
         live.grant.agent_id == source.agent_id and set(live.grant.suppliers) & set(plan.suppliers)
         for live in world.live.values()

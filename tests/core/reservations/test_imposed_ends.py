@@ -178,13 +178,14 @@ def test_zero_grace_period_ends_work_at_the_start():
     assert ends(harness) == [(START, 2, "PREEMPTED")]
 
 
-def test_plan_that_relied_on_an_end_does_not_keep_it():
-    harness = Harness(N1, book(cpu=8), allocate(cpu=4), oracle=True)
+@pytest.mark.parametrize(("options", "dropped"), [({"rules": 5}, [3]), ({"oracle": True}, [])])
+def test_plan_does_not_keep_an_end_and_relies_on_it_only_under_rules_5(options, dropped):
+    harness = Harness(N1, book(cpu=8), allocate(cpu=4), **options)
     harness.submit(allocate("big", cpu=8, priority=HIGH, duration_ms=HOUR, wait_ms=DAY))
     harness.submit(allocate(cpu=1, duration_ms=HOUR))
     harness.submit(CancelReservation(1))
     assert end_of(harness, 2) == 0
-    assert harness.values(PromiseDropped, "request_id") == [3]
+    assert harness.values(PromiseDropped, "request_id") == dropped
 
 
 def test_migration_away_from_the_reservation_lifts_the_end():

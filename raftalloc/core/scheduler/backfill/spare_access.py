@@ -13,6 +13,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.providers import all_demands
+from raftalloc.core.state.queue.pending import HOLD_INTERVALS
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -33,8 +34,9 @@ def may_use_spare_kinds(state: State, queued: Queued, plan: PlannedStart) -> boo
     """Return whether a request wants spare kinds that the plan does not keep from it."""
     if not wants_spare_kind(queued, plan):
         return False
-    # This includes the duration 0, which means none.
-    if not plan.event.is_near and queued.duration_ms <= state.queue.interval_ms():
+    # Work that could delay the start for longer than this is kept out. The duration 0 means none.
+    longest_ms = state.queue.interval_ms() * (HOLD_INTERVALS if plan.kind.expires else 1)
+    if not plan.event.is_near and queued.duration_ms <= longest_ms:
         return True
     table = state.allocations.table
     work.spend(10 + table.high_water // 1_000)

@@ -1,9 +1,9 @@
 """Keep a plan from idling a provider that its request is not short of (the rule `open_ended_plans`).
 
 Work without a duration counts as endless, so a plan for a GPU tomorrow would keep its API quota from today.
-Instead, the provider kinds that are no obstacle are *spare*, and the plan tightens in two steps:
+Instead, the provider kinds that are not yet the obstacle are *spare*, and the plan tightens in two steps:
 
-    at first                  work without a duration, or of up to an ageing interval, may use them
+    at first                  work without a duration, or with a limited one, may use them
     the start is near         only the agents whose release the plan awaits may
     the other kinds are free  they are no longer spare
 
@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raftalloc.core import work
-from raftalloc.core.model.commands import NO_BACKFILL
+from raftalloc.core.model.commands import HIGH, NO_BACKFILL
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement import timeline
@@ -42,7 +42,9 @@ def mark_spare_kinds(state: State, event: Promised) -> Promised:
     # The work that an earlier plan let in does not make a kind short.
     earlier = state.planned_starts.by_id.get(event.request_id)
     inherited = earlier.event.spare_kinds if earlier else ()
-    has_time = event.start_ms > _horizon_ms(state)
+    # Emptying a provider stops its users on every node, so it waits for the other kinds unless time is short.
+    is_urgent = state.queue.requests[event.request_id].queued.priority >= HIGH
+    has_time = event.start_ms > _horizon_ms(state) or not is_urgent
     spare = tuple(
         kind
         for kind in kinds

@@ -22,7 +22,7 @@ def task(agent="task", **fields):
 
 
 def waiting_for_gpu(*setup, held_ms, **fields):
-    """Return a harness in which a HIGH request waits for allocation 1, which has the only GPU."""
+    """Return a harness in which a request waits for allocation 1, which has the only GPU."""
     harness = Harness(*FLEET, allocate("holder", gpu=1000, duration_ms=held_ms), *setup, now_ms=0)
     harness.submit(allocate(gpu=1000, api_quota=800, priority=HIGH, wait_ms=2 * DAY, **fields))
     return harness
@@ -45,6 +45,18 @@ def test_wait_for_a_gpu_leaves_the_provider_in_use(held_ms, setup):
 def test_provider_that_is_busy_today_is_not_kept_for_tomorrow():
     harness = waiting_for_gpu(task(), held_ms=DAY)
     assert harness.submit(task()).status == GRANTED
+
+
+@pytest.mark.parametrize(("priority", "status"), [(MEDIUM, GRANTED), (HIGH, REJECTED)])
+def test_only_an_urgent_hold_empties_a_provider_before_its_node(priority, status):
+    harness = Harness(*FLEET, allocate("holder", gpu=1000, api_quota=300, priority=LOW))
+    harness.submit(allocate(gpu=1000, api_quota=800, priority=priority, wait_ms=DAY))
+    assert harness.submit(task(priority=LOW)).status == status
+
+
+@pytest.mark.parametrize(("duration_ms", "status"), [(4 * HOUR, GRANTED), (5 * HOUR, REJECTED)])
+def test_hold_admits_durations_of_up_to_four_intervals(duration_ms, status):
+    assert waiting_for_gpu(held_ms=0).submit(task(duration_ms=duration_ms)).status == status
 
 
 def test_provider_that_is_short_is_kept():
@@ -111,7 +123,7 @@ def test_nested_request_passes_the_blocked_ones_in_its_bucket():
     assert waits(harness, "holder") == [0, 0, 5 * MINUTE]
 
 
-@pytest.mark.parametrize("duration_ms", [0, 2 * HOUR])
+@pytest.mark.parametrize("duration_ms", [0, DAY])
 def test_hold_does_not_block_the_agent_that_it_awaits(duration_ms):
     harness = Harness(*FLEET, allocate("holder", cpu=2))
     harness.submit(allocate(cpu=8, db_connections=8, priority=HIGH, wait_ms=DAY))
