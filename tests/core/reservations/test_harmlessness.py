@@ -1,5 +1,6 @@
 """On a busy fleet, a reservation never delays its owner, and ends other work only when it needs to."""
 
+from collections import Counter
 from dataclasses import replace
 from random import Random  # noqa: TID251 - seeded
 
@@ -14,7 +15,7 @@ from raftalloc.core.model.commands import (
     CancelReservation,
     SetQueue,
 )
-from raftalloc.core.model.events import Ended, Granted, Preempting
+from raftalloc.core.model.events import Ended, Granted, Preempting, ReservationMade
 from raftalloc.core.model.records import DONE
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
@@ -44,31 +45,68 @@ def busy_fleet(rng, *, is_open):
     return harness, booking
 
 
-def wait_of_draw(seed, naming):
-    """Return how long a request waits that fits the reservation. With None, cancel that instead."""
+def run_draw(seed, naming, priority=None):
+    """Run until a request starts that fits the reservation. With None, cancel that instead."""
     rng = Random(seed)
     harness, booking = busy_fleet(rng, is_open=True)
     amounts = {"cpu": rng.randint(1, 8), "memory": rng.randint(1, 6), **dict(booking.demand)}
-    # Cancelling CPU or memory lets other work start, which may help or harm any request behind that work.
-    priority = rng.choice(PRIORITIES) if booking.demand == (("gpu", 4000),) else CRITICAL
+    priority = priority or rng.choice(PRIORITIES)
     request = allocate(priority=priority, duration_ms=HOUR, wait_ms=DAY, **amounts)
     if naming is None:
         harness.submit(request, CancelReservation(1))
     else:
         harness.submit(replace(request, **naming))
     for _ in range(16):
-        if waits := [each.waited_ms for each in harness.events(Granted) if each.agent_id == "a"]:
-            return waits[0]
-        harness.advance(15 * MINUTE)
-    return DAY
+        if wait_of_owner(harness) == DAY:
+            harness.advance(15 * MINUTE)
+    return harness
+
+
+def wait_of_owner(harness):
+    return next((each.waited_ms for each in harness.events(Granted) if each.agent_id == "a"), DAY)
+
+
+def others_used_the_reserved_capacity(harness):
+    """Return whether other work needed the cancelled reservation's capacity before its owner started."""
+    (made,) = harness.events(ReservationMade)
+    running = {}
+    for event in harness.events(Granted, Ended):
+        if isinstance(event, Ended):
+            running.pop(event.allocation_id, None)
+        elif event.agent_id == "a":
+            break
+        elif event.node_id == made.node_id:
+            running[event.allocation_id] = Counter(dict(event.demand))
+        used = sum(running.values(), Counter(dict(made.demand)))
+        if max(used["cpu"], used["memory"]) > 8:
+            return True
+    return False
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", sorted({*SEEDS, 13, 17, 38, 48, 57}))
 def test_draw_starts_no_later_than_without_the_reservation(seed):
-    without = wait_of_draw(seed, None)
-    assert wait_of_draw(seed, {"reservation_id": 1}) <= without
-    assert wait_of_draw(seed, {}) <= without
+    priority = None
+    without = run_draw(seed, None)
+    if others_used_the_reserved_capacity(without):
+        # The next test shows why the promise then holds only for a request that nothing ranks ahead of.
+        priority = CRITICAL
+        without = run_draw(seed, None, priority)
+    for naming in ({"reservation_id": 1}, {}):
+        assert wait_of_owner(run_draw(seed, naming, priority)) <= wait_of_owner(without)
+
+
+@pytest.mark.parametrize(("is_cancelled", "wait_ms"), [(True, HOUR), (False, 2 * HOUR)])
+def test_draw_waits_for_higher_work_that_its_reservation_has_delayed(is_cancelled, wait_ms):
+    """No schedule starts the draw after an hour: HIGH would have to use reserved memory, or lose its turn."""
+    harness = Harness(node("n", cpu=8, memory=8))
+    harness.submit(reserve(memory=4, start_ms=0, duration_ms=DAY, shared_with=("a",)))
+    run = {"memory": 4, "duration_ms": HOUR, "wait_ms": DAY}
+    harness.submit(allocate("b", cpu=4, count=2, priority=HIGH, **run), allocate(cpu=8, **run))
+    if is_cancelled:
+        harness.submit(CancelReservation(1))
+    harness.advance(2 * HOUR)
+    assert wait_of_owner(harness) == wait_ms
 
 
 @pytest.mark.slow
