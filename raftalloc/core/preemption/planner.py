@@ -28,7 +28,7 @@ planned starts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -55,6 +55,7 @@ from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import start_choices
+from raftalloc.core.scheduler.reservations.imposed_end import planned_ends
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -125,7 +126,7 @@ def plan_with_victims(
     """Plan a request's smallest start with some of these victims, whatever its right to preempt."""
     attempt = _attempt_with(state, victims)
     for option, demand in start_choices(state, queued):
-        for end_ms in _end_times(state, option, start_ms):
+        for end_ms in planned_ends(state, option, start_ms):
             target = Target(option, demand, start_ms, end_ms, respects=lambda _: False)
             if plan := attempt(target, min_members(option)):
                 return plan
@@ -176,7 +177,7 @@ def _plan_option(
 
     start_ms = state.now_ms + state.queue.settings.grace_ms
     plans = []
-    for end_ms in _end_times(state, option, start_ms):
+    for end_ms in planned_ends(state, option, start_ms):
         target = Target(option, demand, start_ms, end_ms, respects=has_precedence)
         plan = _plan_target(state, target, remaining, candidates)
         has_backfill_starts = len(claims) < len(state.planned_starts.by_id)
@@ -188,16 +189,6 @@ def _plan_option(
         if plan and (plan.victims or may_use_leftovers):
             plans.append(plan)
     return min(plans, key=lambda plan: (-len(plan.placements), len(plan.victims)), default=None)
-
-
-def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
-    """Yield the end of the run. One without a duration may also stop at a reservation."""
-    if option.duration_ms:
-        yield start_ms + option.duration_ms
-        return
-    yield 0  # No end.
-    if cutoff_ms := state.earliest_cutoff_ms(start_ms):
-        yield cutoff_ms
 
 
 def _capacity(state: State, target: Target, candidates: Column) -> CapacityTrial:

@@ -72,6 +72,7 @@ from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     may_draw_in_part,
     start_choices,
 )
+from raftalloc.core.scheduler.reservations.imposed_end import planned_ends
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.queue.plans import PlanKind, PlannedStart
 from raftalloc.core.state.root import State
@@ -395,7 +396,7 @@ class _Search:
         demand = _best_fit(demand)
         placements = list(first.placements)
         for at_ms in self._sample_times(first.start_ms, until_ms):
-            for end_ms in self._possible_ends(option, at_ms):
+            for end_ms in planned_ends(self._state, option, at_ms):
                 capacity = self._capacity.free_during(at_ms, end_ms)
                 for placement in placements:
                     capacity.take(demand, placement)
@@ -486,7 +487,7 @@ class _Search:
 
     def _try_start_at(self, option: Queued, demand: Demand, start_ms: int) -> Start | None:
         """Return a start at `start_ms`, if quota and capacity last throughout the run."""
-        for end_ms in self._possible_ends(option, start_ms):
+        for end_ms in planned_ends(self._state, option, start_ms):
             if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
                 continue
             capacity = self._capacity.free_during(start_ms, end_ms)
@@ -504,13 +505,6 @@ class _Search:
             index = min(index + step, last)
             step = 2 * step
             yield index
-
-    def _possible_ends(self, option: Queued, start_ms: int) -> Iterator[int]:
-        """Yield the end of the run. One without a duration may also stop at a reservation."""
-        yield start_ms + option.duration_ms if option.duration_ms else 0
-        may_be_cut = self._state.rules.imposed_ends and not option.duration_ms
-        if may_be_cut and (cutoff_ms := self._state.earliest_cutoff_ms(start_ms)):
-            yield cutoff_ms
 
     def _place(
         self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int, members: int = 0

@@ -15,10 +15,12 @@ The caller first tries the guess of `likely_run`. Failing that, it checks that `
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 
+from raftalloc.core import work
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity
@@ -44,6 +46,36 @@ def applies(state: State, queued: Queued) -> bool:
         and state.reservations.any_upcoming()
         and state.earliest_cutoff_ms(state.now_ms) > 0  # 0 means no cutoff.
     )
+
+
+def planned_ends(state: State, option: Queued, start_ms: int) -> Iterator[int]:
+    """Yield the ends to try for a planned run or a claim, best first. 0 means no end."""
+    if option.duration_ms:
+        yield start_ms + option.duration_ms
+        return
+    yield 0
+    cutoff_ms = state.earliest_cutoff_ms(start_ms) if state.rules.imposed_ends else 0
+    if not cutoff_ms:
+        return
+    # A provider's window rules out an endless run on every node. Still prefer one that is free until then.
+    if state.rules.open_ended_plans and (
+        window_ms := _provider_window_ms(state, option, cutoff_ms)
+    ):
+        yield window_ms
+    yield cutoff_ms
+
+
+def _provider_window_ms(state: State, option: Queued, after_ms: int) -> int:
+    """Return the first later start of a window that books one of a request's provider kinds, or 0."""
+    fleet = state.fleet
+    kinds = [kind for kind, _ in option.demand if state.kinds.scope(kind) != NODE]
+    starts = (
+        window.event.start_ms
+        for row in (fleet.providers() if kinds else ())
+        for window in work.counted(state.reservations.upcoming_on(fleet.ids[row]), 1)
+        if any(kind in kinds for kind, _ in window.event.demand)
+    )
+    return min((at_ms for at_ms in starts if at_ms > after_ms), default=0)
 
 
 def shortest_run(state: State, queued: Queued) -> Queued:

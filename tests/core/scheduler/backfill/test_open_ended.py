@@ -2,8 +2,17 @@
 
 import pytest
 
-from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, Drain, Tick
-from raftalloc.core.model.events import Granted
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    NO_PREEMPTION,
+    Drain,
+    SetQueue,
+    Tick,
+)
+from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.records import DONE
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
@@ -55,6 +64,17 @@ def test_distant_booking_of_quota_changes_no_wait():
 def test_draws_from_a_long_window_do_not_starve_a_request_for_their_unreserved_kinds(naming):
     booking = reserve(gpu=8000, start_ms=0, duration_ms=5 * DAY, shared_with=("a",))
     assert waits_beside_backlog(booking, gpu=1000, **naming) == waits_beside_backlog(gpu=1000)
+
+
+@pytest.mark.parametrize("preemption", [NO_PREEMPTION, LOWER_PRIORITY])
+def test_plan_avoids_tonights_reservation_despite_a_providers_distant_window(preemption):
+    harness = Harness(node("n", cpu=8), provider("db", db_connections=10))
+    harness.submit(reserve("r", cpu=8, start_ms=9 * HOUR, duration_ms=HOUR), node("m", cpu=8))
+    harness.submit(SetQueue(preemption=preemption), WINDOWS["provider maintenance"])
+    harness.submit(allocate(cpu=7, count=2, priority=LOW))
+    harness.advance(HOUR)
+    harness.submit(allocate(priority=HIGH, **TASK | {"cpu": 8}), allocate(cpu=1, priority=LOW))
+    assert harness.values(Promised, "nodes") == [("m",)]
 
 
 def test_grant_still_shows_its_imposed_end():
