@@ -59,7 +59,7 @@ async def measure(context: Context) -> None:
 
 async def _grant_and_release(client: Client, step: int) -> None:
     # The final letter keeps a name from looking like an instance of one agent type.
-    names = [f"{step:08}{number:04}x" for number in range(GRANTS_PER_STEP)]
+    names = [f"{step:08}{number:04}y" for number in range(GRANTS_PER_STEP)]
     requests = [
         allocator_pb2.AllocateRequest(
             agent_id=f"job-{name}",

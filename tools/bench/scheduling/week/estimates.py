@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from math import inf
 from typing import Final
 
@@ -51,7 +52,8 @@ class Estimates:
             return
         targets = [attempt.request_id]
         recent = read_recent_work(Reader(self._history, now_ms))
-        ranges = predict_ranges(state, recent, targets, now_ms=now_ms)
+        # A replica limits the CPU time of each trial too, so these answers depend on the machine.
+        ranges = predict_ranges(state, recent, targets, now_ms=now_ms, cpu_clock=time.process_time)
         ranges = complete_ranges(ranges, state, recent.start_intervals, targets, now_ms=now_ms)
         likely = ranges.get(attempt.request_id)
         if not likely.unknown:
