@@ -190,6 +190,7 @@ class AllocateRequest(_message.Message):
     agent_type: _builtins.str
     """The quota to charge. Defaults to `agent_id` without a trailing `_<digits>`. If that has no quota,
     rules version 2 uses the longest configured type that prefixes `agent_id` at `_`, `-` or `.`.
+    Version 6 then matches `-` and `_` alike, or else drops a generated ending such as a pod's.
     """
     workflow_id: _builtins.str
     priority: _types_pb2.Priority.ValueType

@@ -1434,7 +1434,7 @@ class DelegateBudgetRequest(_message.Message):
     agent_id: _builtins.str
     """The delegating agent."""
     agent_type: _builtins.str
-    """The agent's type. Defaults to `agent_id` without a trailing `_<digits>`."""
+    """The agent's type. Derived from `agent_id` by default, as in AllocateRequest."""
     token: _builtins.str
     """Required. A secret of 32 to 256 characters. The caller generates it so that a retry carries the
     same token. The cluster stores only its digest.

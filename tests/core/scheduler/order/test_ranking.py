@@ -62,7 +62,9 @@ def test_under_rules_3_a_request_is_overdue_after_the_stated_time_and_never_soon
     assert [grant.agent_id for grant in harness.last_events(Granted)] == ["x"]
 
 
-def test_open_reservation_counts_towards_fair_share(harness):
+def test_open_reservation_counts_towards_fair_share_under_rules_5():
+    harness = Harness(rules=5)
+    harness.submit_at(1000, node("n1", cpu=1000))
     harness.submit_at(1000, SetQueue(order=commands.FAIR_SHARE), node("n2", cpu=1000))
     harness.submit_at(1000, reserve("r", cpu=1000, start_ms=1000, duration_ms=5000))
     assert shares.to_millionths(drf.quota_share(harness.state, "r")) == 500_000
