@@ -297,7 +297,7 @@ def on_batch_applied(state: State) -> None:
 
 def before_resize(state: State, row: int) -> None:
     state.quotas.needs_overrun_check |= state.rules.external_bindings  # `Rebind` ignores quotas.
-    if not state.allocations.get(row, "ends_ms"):
+    if row in state.allocations.imposed or not state.allocations.get(row, "ends_ms"):
         state.caches.unplannable.clear()
     on_order_changed(state)
 
