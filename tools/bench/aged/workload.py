@@ -136,7 +136,7 @@ class Workload:
     def _new_name(self) -> str:
         number = next(self._name_numbers)
         # The final letter keeps a name of digits from looking like an instance number.
-        return blake2b(str(number).encode(), digest_size=6).hexdigest() + "x"
+        return blake2b(str(number).encode(), digest_size=6).hexdigest() + "y"
 
 
 def _build_task(name: str) -> allocator_pb2.AllocateRequest:
