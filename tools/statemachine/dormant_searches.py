@@ -10,7 +10,7 @@ from raftalloc.core.state.root import State
 
 def check_dormant_searches(state: State) -> None:
     """Assert that no bucket's head could preempt now, unless it will search as soon as polling would."""
-    if state.recovery.paused_index:
+    if state.recovery.paused_index or _foresees_an_end(state):
         return
     for bucket in state.queue.buckets.by_key.values():
         head = state.queue.requests[bucket.head]
@@ -21,3 +21,19 @@ def check_dormant_searches(state: State) -> None:
         if bucket.head in state.dormant_searches.requests or not head.next_search_ms:
             may_search = modes(state, queued) and outlasts_grace(state, queued)
             assert not (may_search and plan_preemption(state, head)), f"missed victims: {queued}"
+
+
+def _foresees_an_end(state: State) -> bool:
+    """Return whether polling could count on an end whose event will prompt a search within a grace period."""
+    horizon_ms = state.now_ms + state.queue.settings.grace_ms
+    upcoming = [each.event for each in state.reservations.by_id.values() if not each.open]
+    plans = [
+        each.event for each in (*state.planned_starts.by_id.values(), *state.waits.holds.values())
+    ]
+    starts = [each.start_ms for each in upcoming] + [each.start_ms for each in plans]
+    ends = [state.allocations.get(row, "ends_ms") for row in state.allocations.rows.values()]
+    ends += [each.until_ms for each in state.reservations.by_id.values()]
+    ends += [each.end_ms for each in plans]
+    return any(at_ms <= horizon_ms for at_ms in starts) and any(
+        0 < at_ms <= horizon_ms for at_ms in ends
+    )

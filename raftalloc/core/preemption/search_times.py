@@ -2,7 +2,8 @@
 
 The search becomes dormant. `evolve.search_wakeups` wakes it after any event that could change its result.
 This module finds the first change that time alone brings, for which there is no event. Ageing emits
-`Aged`, so it needs only a log entry in which to happen.
+`Aged`, so it needs only a log entry in which to happen. The end of an allocation or reservation
+prompts a search when it happens, although polling could count on it a grace period earlier.
 
 A repeat comes a whole number of `SEARCH_INTERVAL_MS` after the last search. That bounds the cost on a
 busy cluster, and keeps one change from making every search due at once.
@@ -25,7 +26,6 @@ from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order.ageing import REVIEWS_PER_INTERVAL
 from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
-from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 
@@ -74,33 +74,20 @@ def _possible_victims(state: State, queued: Queued) -> Mask:
 
 
 def _commitment_changes(state: State, queued: Queued) -> Iterator[int]:
-    """Yield when the plans, reservations and budgets that a search respects may leave it more."""
+    """Yield when the plans and budgets that a search respects may leave it more."""
     if state.has_budgets and state.reservations.by_id:
         windows = work.counted(state.reservations.by_id.values(), 1)
         may_draw = queued.reservation_id or state.shares_reservation(queued.agent_type)
         if may_draw and any(window.open for window in windows):
             yield state.now_ms + 1  # The rest of a window needs ever less of a budget.
-    protected = ProtectedStarts(state, queued)
-    plans = [
-        plan.event
-        for plan in work.counted(state.planned_starts.by_id.values(), 3)
-        if not search_may_pass(state, plan) and protected.includes(plan)
-    ]
-    plans += [hold.event for hold in work.counted(state.waits.holds.values(), 1)]
-    if plans and state.quotas.history.enabled:
+    if state.quotas.history.enabled and _respects_a_plan(state, queued):
         yield _next_period_ms(state, SAMPLE_INTERVAL_MS)  # Decaying usage reorders the queue.
-    bookings = state.reservations.bookings
-    starts = [plan.start_ms for plan in plans] + bookings.starts()[:1].tolist()
-    if not starts:
-        return
-    # A search plans for a start after the grace period, so it sees an end that long before its event.
-    grace_ms = state.queue.settings.grace_ms
-    after_ms = max(state.now_ms + grace_ms, min(starts))
-    plan_ends = np.array([plan.end_ms for plan in plans], np.int64)
-    allocation_ends = column(state, "ends_ms")[column(state, "id") > 0]
-    for ends in (allocation_ends, plan_ends, bookings.columns.end_ms):
-        for end_ms in _first_after(ends[ends < FOREVER_MS], after_ms):
-            yield end_ms - grace_ms
+
+
+def _respects_a_plan(state: State, queued: Queued) -> bool:
+    protected = ProtectedStarts(state, queued)
+    plans = work.counted(state.planned_starts.by_id.values(), 3)
+    return any(not search_may_pass(state, plan) and protected.includes(plan) for plan in plans)
 
 
 def _first_after(times: Column, after_ms: int) -> Iterator[int]:

@@ -71,10 +71,12 @@ class Ledger:
     def record(self, now_ms: int, batch: Sequence[events.Event]) -> None:
         """Account for the time since the previous entry, and then for this one's events."""
         self._advance(now_ms)
-        has_changed = False
-        for event in batch:
-            if not isinstance(event, events.Sought | events.Unpromised):
-                has_changed = True
+        changes = [not isinstance(e, events.Sought | events.Unpromised) for e in batch]
+        has_changed = any(changes)
+        if has_changed:
+            self._searched_ms.clear()
+        for event, is_change in zip(batch, changes, strict=True):
+            if is_change:  # It justifies repeating the searches before it in this entry.
                 self._searched_ms.clear()
             self._record_event(event)
         if has_changed:
