@@ -51,7 +51,10 @@ class LossyProxy:
         assert task is not None
         self._connections.add(task)
         try:
-            await self._relay(reader, writer)
+            # Python 3.11 logs an error if a connection's task ends as cancelled.
+            with contextlib.suppress(asyncio.CancelledError):
+                if self._server.is_serving():  # It may have been accepted just before `close`.
+                    await self._relay(reader, writer)
         finally:
             self._connections.discard(task)
             writer.close()
@@ -70,8 +73,8 @@ class LossyProxy:
         finally:
             for copy in copies:
                 copy.cancel()
+            to_writer.close()  # First, because `close` may cancel the wait.
             await asyncio.wait(copies)
-            to_writer.close()
 
     async def _copy(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: str
