@@ -4,7 +4,8 @@ A TLS handshake costs a replica more than several calls, and comes before it can
 If thousands of clients answered a slow one by trying the next replica, few would ever be served.
 
 A client that can wait therefore begins with a health check. If that and a second one are both slow, it
-pauses for a random time in proportion. One slow check alone may be due to DNS or to a single replica.
+pauses for a random time in proportion, and then keeps to that connection until the surge has passed. One slow
+check alone may be due to DNS or to a single replica.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class FirstContact:
 
     async def _connect(self, _seconds: float) -> None:
         while self._is_pending and not self._is_connected:
-            await asyncio.sleep(jitter() * sum(self._slow_checks_s))
+            await asyncio.sleep(jitter() * sum(self._slow_checks_s[1:]))
             await self._measure()
 
     async def _back_off(self, seconds: float) -> None:
@@ -85,6 +86,8 @@ class FirstContact:
             await self._measure()
         if self._is_pending:
             window_s = min(PAUSE_FACTOR * sum(self._slow_checks_s), PAUSE_S_MAX, seconds)
+            # The jitter keeps long-lived clients from moving to the leader together.
+            self._router.stay(window_s * (2 + jitter()))
             await asyncio.sleep(jitter() * window_s)
             self._is_over = True
 

@@ -69,6 +69,7 @@ class Router:
         self._leaderless: set[str] = set()
         self._other_cluster_until: dict[str, float] = {}
         self._next = 0
+        self._stays_until = float("-inf")
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -164,8 +165,13 @@ class Router:
         self._avoid_until.pop(address, None)
         self.outages.record_response()
         leader = trailing.get(LEADER)
-        if isinstance(leader, str) and leader:
+        may_follow = leader == address or self._now() >= self._stays_until
+        if isinstance(leader, str) and leader and may_follow:
             self.set_leader(leader)
+
+    def stay(self, seconds: float) -> None:
+        """Let the connected replica forward calls for a time, which spares the leader a handshake."""
+        self._stays_until = self._now() + seconds
 
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed."""

@@ -7,6 +7,7 @@ import pytest
 from raftalloc.client.rpc import first_contact
 from raftalloc.client.rpc.first_contact import PAUSE_FACTOR, FirstContact
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.status import LEADER
 from raftalloc.client.rpc.transport import Contact
 from tools.simulation.loop import new_loop
 
@@ -67,7 +68,7 @@ def test_request_without_a_wait_makes_no_check():
 
 
 def test_one_frozen_replica_is_not_a_surge():
-    assert wait_for_turn([TIMED_OUT, FAST]) == (8, ["a:1", "b:1"])
+    assert wait_for_turn([TIMED_OUT, FAST]) == (4, ["a:1", "b:1"])
 
 
 def test_unknown_address_that_stays_silent_gets_only_the_timeout():
@@ -80,5 +81,21 @@ def test_replica_that_outlasts_a_short_timeout_is_not_tried_next():
     try:
         loop.run(FirstContact(router, lambda _: asyncio.sleep(4), loop.time).connect(2))
         assert router.pick() == "b:1"
+    finally:
+        loop.close()
+
+
+@pytest.mark.parametrize(
+    ("check", "later_s", "expected"), [(FAST, 0, "b:1"), (SLOW, 0, "a:1"), (SLOW, 100, "b:1")]
+)
+def test_client_moves_to_the_leader_only_after_the_surge(check, later_s, expected):
+    loop = new_loop()
+    router = Router(["a:1", "b:1"], None, loop.time)
+    contact = FirstContact(router, lambda _: asyncio.sleep(*check), loop.time)
+    try:
+        loop.run(contact.wait_for_turn(300, 10))
+        loop.run(asyncio.sleep(later_s))
+        router.record_response("a:1", {LEADER: "b:1"})
+        assert router.pick() == expected
     finally:
         loop.close()
