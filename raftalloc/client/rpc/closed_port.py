@@ -1,8 +1,9 @@
 """Dial a stopped replica only when a call needs it, and cheaply.
 
-A gRPC channel redials by itself until it is closed, and a longer backoff there would delay lease renewals
-after a restart. So the transport closes a refused channel, and opens another only once a plain TCP
-connection has succeeded. Dials then follow the backoff of the calls, each of which knows its urgency.
+A refused gRPC channel redials by itself, even once closed, until its last call is garbage collected. A longer
+backoff there would delay lease renewals after a restart. So after a refusal or a lost connection, the transport
+uses a channel only once a plain TCP connection has succeeded. Dials then follow the backoff of the calls, each
+of which knows its urgency.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ DIAL_TIMEOUT_S: Final = 0.5
 
 
 class ClosedPort:
-    """An address that has refused a connection."""
+    """An address that has refused or lost a connection."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")

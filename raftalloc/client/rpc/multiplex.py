@@ -221,7 +221,8 @@ class CallStream:
                 self._is_retired = self._is_unsupported = True
                 self.reopen_at = self._loop.time() + REOPEN_UNSUPPORTED_S
                 return
-            self.error = error
+            # The traceback refers to the call, which would keep a closed channel dialling.
+            self.error = error.with_traceback(None)
             self._fail_sent(error.details() or error.code().name)
         except asyncio.CancelledError:
             if self.task.cancelling():  # The client is closing, which cancels unary RPCs too.

@@ -248,6 +248,8 @@ class GrpcTransport:
         # A cancelled task means a shutdown, unless the connection was found dead.
         is_shutdown = self._closed or (stream.task.cancelled() and not stream.is_dead)
         if stream.has_announced_members and not is_shutdown:
+            if stream.error is not None and stream.channel is self._channel:
+                self.expect_closed_port()
             self.on_members_lost()
 
     @property
@@ -257,7 +259,7 @@ class GrpcTransport:
 
     def expect_closed_port(self) -> None:
         """Dial with plain TCP first, which costs far less than a channel that is refused."""
-        self._closed_port = ClosedPort(self.address)
+        self._closed_port = self._closed_port or ClosedPort(self.address)
 
     async def check_health(self) -> Contact:
         """Connect, and wait for any answer to a health check."""
@@ -305,7 +307,7 @@ class GrpcTransport:
         details = error.details() or ""
         if is_connection_refused(details):
             self._channels.drop(channel)
-            self._closed_port = self._closed_port or ClosedPort(self.address)
+            self.expect_closed_port()
         elif is_handshake_timeout(details):
             self._channels.drop(channel)
 
