@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli.commands.demo import rate_limit
-from raftalloc.cli.commands.demo.workload import LEASE_MS, WAIT_MS, Ending, generate_jobs
+from raftalloc.cli.commands.demo.workload import LEASE_MS, WAIT_MS, Ending
 from raftalloc.errors import OutcomeUnknown, RateLimited, Rejected, Unavailable
 
 if TYPE_CHECKING:
@@ -50,8 +50,7 @@ class AgentPool:
 
     async def run_agent(
         self,
-        agent_id: str,
-        seed: int,
+        jobs: Iterable[Job],
         stop: asyncio.Event,
         first_at: float = 0,
         interval: float = 0,
@@ -60,10 +59,15 @@ class AgentPool:
 
         A job is due every `interval` seconds from the event loop's time `first_at`.
         """
-        for number, job in enumerate(generate_jobs(agent_id, seed)):
+        for number, job in enumerate(jobs):
             await asyncio.sleep(first_at + number * interval - asyncio.get_running_loop().time())
             if stop.is_set():
                 return
+            await self._run_job(job)
+
+    async def run_all(self, jobs: Iterable[Job]) -> None:
+        """Run the jobs in order, however short the workload is."""
+        for job in jobs:
             await self._run_job(job)
 
     async def probe(self) -> None:
@@ -95,7 +99,7 @@ class AgentPool:
                 held = self._record_allocations(job.request, response.granted.allocations)
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + job.hold_ms / 1000
-        if held:
+        if held and job.calls_model:
             await self._call_model(job)
         await asyncio.sleep(ends_at - loop.time())
         await self._finish_job(job, held)

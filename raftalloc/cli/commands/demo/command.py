@@ -34,8 +34,8 @@ FULL_SECONDS: Final = 60.0
 QUICK_SECONDS: Final = 20.0
 FULL_AGENTS: Final = 200
 QUICK_AGENTS: Final = 100
-QUICK_JOBS_PER_SECOND: Final = 85
-"""With over two allocations per job, this offers a little more than 10,000 a minute."""
+QUICK_JOBS_PER_SECOND: Final = 75
+"""With over two allocations per job and the two teams' queries, this offers a little more than 10,000 a minute."""
 NODES: Final = 1000
 STDOUT: Final = "-"
 
@@ -84,8 +84,8 @@ def demo(
 ) -> None:
     """Run a workload on three replicas, kill the leader, and verify every grant.
 
-    Exits with 0 only if no grant was lost, duplicated or over capacity, the rate limit held and all
-    replicas agree. The data of a failed run is kept.
+    Exits with 0 only if no grant was lost, duplicated or over capacity, priorities, shares, preemption and
+    the rate limit worked, and all replicas agree. The data of a failed run is kept.
     """
     plan = _build_plan(quick, nodes, agents, seconds, seed)
     start = _run_with_ui if ui else run_demo

@@ -120,6 +120,8 @@ def draw_report(report: Report, console: Console) -> None:
     """Print the final report as a table."""
     failover = "never" if report.failover_ms is None else f"{report.failover_ms:.0f} ms"
     rows = [
+        *_scheduling_rows(report),
+        ("", "", None),
         ("acknowledged grants", str(report.acknowledged), report.acknowledged > 0),
         ("lost", str(report.lost), report.lost == 0),
         ("duplicated", str(report.duplicated), report.duplicated == 0),
@@ -137,7 +139,8 @@ def draw_report(report: Report, console: Console) -> None:
             report.failover_ms is not None,
         ),
         ("allocations/s", f"{report.allocations_per_s:.0f}", None),
-        ("latency p50 / p99", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
+        ("latency p50 / p99", f"{report.steady_p50_ms:.1f} / {report.steady_p99_ms:.1f} ms", None),
+        ("  with the failover", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
         (
             "replicas, nodes, agents",
             f"{report.replicas}, {report.nodes}, {report.agents}",
@@ -153,3 +156,23 @@ def draw_report(report: Report, console: Console) -> None:
     console.print(Panel(grid, title=title, title_align="left", expand=False))
     for violation in report.faults[:20]:
         console.print(f"[red]{escape(violation)}[/]")
+
+
+def _scheduling_rows(report: Report) -> list[tuple[str, str, bool | None]]:
+    """Return each row's name, its value and whether it passed."""
+    scheduling = report.scheduling
+    queued = report.outcomes["queued"]
+    waits = ", ".join(f"{priority} {ms}" for priority, ms in scheduling.mean_wait_ms.items())
+    preempted = "none"
+    if preemption := scheduling.preemption:
+        preempted = f"{preemption.victim}, for {preemption.preemptor}"
+    return [
+        ("requests queued", f"{queued} of {report.requests}", None),
+        ("mean warehouse wait, ms", waits, None),
+        ("out of priority order", str(scheduling.out_of_order), not scheduling.out_of_order),
+        *(
+            (f"share of {name}", f"{team.share:.0%} at weight {team.weight}", team.is_fair)
+            for name, team in scheduling.teams.items()
+        ),
+        ("preempted with notice", preempted, preemption is not None),
+    ]

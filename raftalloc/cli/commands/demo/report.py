@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo.stats import quantile
 
@@ -12,8 +12,12 @@ if TYPE_CHECKING:
 
     from raftalloc.cli.commands.demo.collect import ReplicaDigests
     from raftalloc.cli.commands.demo.log import Violation
+    from raftalloc.cli.commands.demo.scheduling import Scheduling
     from raftalloc.cli.commands.demo.stats import AgentStats
     from raftalloc.cli.output import JsonValue
+
+RECOVERY_SECONDS: Final = 1.0
+"""The time after a failover in which the calls that it delayed are still being served."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +29,7 @@ class CheckResults:
     over_capacity: Sequence[Violation]
     disagreements: Sequence[Violation]
     over_rate_limit: Sequence[Violation]
+    scheduling: Scheduling
 
     def all(self) -> list[Violation]:
         """Return the violations of all checks."""
@@ -44,9 +49,9 @@ class Report:
     `lost`, `duplicated` and `over_capacity` count distinct violations across replicas.
     `over_rate_limit` counts the model calls that took some interval above the rate limit.
     `failover_ms` is the client-observed time from SIGKILL to the first response to a later request,
-    or None if there was none. Throughput and latency include the failover. `outcomes` counts
-    `abandoned` leases, durations that `ran_out`, `late` or `unanswered` calls, and the model calls
-    that were `admitted` or `throttled`. `faults` lists the failed checks, with replica and index.
+    or None if there was none. Throughput and latency include the failover, except for the `steady_` figures.
+    `outcomes` counts `abandoned` leases, durations that `ran_out`, `late` or `unanswered` calls, and the model
+    calls that were `admitted` or `throttled`. `faults` lists the failed checks, with replica and index.
     """
 
     acknowledged: int
@@ -68,6 +73,10 @@ class Report:
     index: int
     events: int
     left: int
+    requests: int
+    steady_p50_ms: float
+    steady_p99_ms: float
+    scheduling: Scheduling
     outcomes: dict[str, int] = field(default_factory=dict)
     rejected: dict[str, int] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
@@ -78,7 +87,8 @@ class Report:
         """Whether grants were acknowledged, failover completed and every check passed."""
         clean = self.lost == self.duplicated == self.over_capacity == 0 and not self.faults
         consistent = self.digests_equal and self.invariants == "ok"
-        return clean and consistent and self.acknowledged > 0 and self.failover_ms is not None
+        complete = self.acknowledged > 0 and self.failover_ms is not None
+        return clean and consistent and complete and self.scheduling.passed
 
     def to_dict(self) -> dict[str, JsonValue]:
         """Return the report as a JSON-serializable dictionary."""
@@ -111,6 +121,8 @@ def build_report(
     """Combine the measurements and check results into a report."""
     latencies = stats.latencies_ms()
     failover = stats.time_to_first_response(summary.killed_at)
+    recovered_at = summary.killed_at + (failover or 0) + RECOVERY_SECONDS
+    steady = stats.latencies_outside_ms(summary.killed_at, recovered_at)
     seconds = summary.ended_at - summary.started_at
     return Report(
         acknowledged=acknowledged,
@@ -133,6 +145,10 @@ def build_report(
         index=digests.index,
         events=events,
         left=summary.remaining,
+        requests=len(latencies),
+        steady_p50_ms=round(quantile(steady, 0.5), 2),
+        steady_p99_ms=round(quantile(steady, 0.99), 2),
+        scheduling=checks.scheduling,
         outcomes=stats.counts(),
         rejected=dict(sorted(stats.rejected.items())),
         faults=[

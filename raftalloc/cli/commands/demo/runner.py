@@ -13,13 +13,14 @@ import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.commands.demo import collect, fleet, oracle, rate_limit
+from raftalloc.cli.commands.demo import collect, contention, fleet, oracle, rate_limit
 from raftalloc.cli.commands.demo.agents import CALL_SECONDS, AgentPool
 from raftalloc.cli.commands.demo.notifier import GrantWatcher
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
+from raftalloc.cli.commands.demo.scheduling import check_scheduling
 from raftalloc.cli.commands.demo.stats import AgentStats
-from raftalloc.cli.commands.demo.workload import agent_ids
+from raftalloc.cli.commands.demo.workload import agent_ids, generate_jobs
 from raftalloc.client.client import Client
 from raftalloc.manager.managers import ResourceManager
 
@@ -33,6 +34,8 @@ REGISTER_CONCURRENCY: Final = 32
 PROBE_SECONDS: Final = 0.05
 FINISH_SECONDS: Final = 30.0
 CATCH_UP_SECONDS: Final = 60.0
+WAREHOUSE_SLOTS_MIN: Final = 9
+AGENTS_PER_SLOT: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,12 @@ class Plan:
     seed: int = 1
     job_interval: float = 0
     """The time between the jobs of all agents together, or 0 to run as fast as possible."""
+
+    @property
+    def warehouse_slots(self) -> int:
+        """Enough for the requests that queue for them to be over a tenth of all."""
+        unpaced_agents = 0 if self.job_interval else self.agents
+        return max(unpaced_agents // AGENTS_PER_SLOT, WAREHOUSE_SLOTS_MIN)
 
     @property
     def kill_after(self) -> float:
@@ -101,6 +110,8 @@ async def run(state: RunState, log_step: Callable[[str], None]) -> Report:
         await manager.set_rate_limit(
             rate_limit.NAME, requests=f"{rate_limit.RATE}/s", burst={"requests": rate_limit.BURST}
         )
+        log_step(f"letting two teams compete for {plan.warehouse_slots} warehouse slots")
+        await contention.set_up(manager, plan.warehouse_slots)
         watcher = GrantWatcher()
         async with watcher.watch(client):
             pool = AgentPool(client, manager, watcher, state.acknowledged, state.stats)
@@ -135,19 +146,7 @@ async def _run_workload(
     stop = asyncio.Event()
     state.started_at = started_at = loop.time()
     log_step(f"running {plan.agents} agents for {plan.seconds:g} s")
-    ids = agent_ids(plan.agents)
-    agents = [
-        asyncio.create_task(
-            pool.run_agent(
-                agent_id,
-                plan.seed * 1_000_003 + row,
-                stop,
-                first_at=started_at + row * plan.job_interval,
-                interval=plan.agents * plan.job_interval,
-            )
-        )
-        for row, agent_id in enumerate(ids)
-    ]
+    agents = _start_agents(plan, pool, stop, started_at)
     try:
         await _wait_until(started_at + plan.kill_after, agents)
         killed_at, new_leader = await _kill_leader(state, pool, log_step)
@@ -175,6 +174,27 @@ async def _run_workload(
         new_leader=new_leader,
         remaining=remaining,
     )
+
+
+def _start_agents(
+    plan: Plan, pool: AgentPool, stop: asyncio.Event, started_at: float
+) -> list[asyncio.Task[None]]:
+    compliance = [
+        pool.run_agent(
+            generate_jobs(agent_id, plan.seed * 1_000_003 + row),
+            stop,
+            first_at=started_at + row * plan.job_interval,
+            interval=plan.agents * plan.job_interval,
+        )
+        for row, agent_id in enumerate(agent_ids(plan.agents))
+    ]
+    backlogs = contention.team_jobs(plan.warehouse_slots, plan.seed)
+    teams = [pool.run_agent(jobs, stop) for jobs in backlogs]
+    urgent = pool.run_agent(
+        contention.urgent_jobs(plan.seed), stop, started_at, contention.URGENT_INTERVAL_SECONDS
+    )
+    preemption = pool.run_all(contention.preemption_jobs())
+    return [asyncio.create_task(agent) for agent in (preemption, urgent, *teams, *compliance)]
 
 
 async def _wait_until(deadline: float, agents: list[asyncio.Task[None]]) -> None:
@@ -241,4 +261,5 @@ def _run_checks(acknowledged: Acknowledgements, logs: dict[str, Log]) -> CheckRe
         over_capacity=oracle.find_over_capacity(logs),
         disagreements=oracle.find_disagreements(logs),
         over_rate_limit=rate_limit.find_over_rate_limit(acknowledged.permits),
+        scheduling=check_scheduling(next(iter(logs.values()), ())),
     )

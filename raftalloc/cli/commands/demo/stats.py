@@ -39,6 +39,14 @@ class AgentStats:
         """Return the sorted latencies of all completed calls."""
         return sorted((received - sent) * 1000 for sent, received in self.calls)
 
+    def latencies_outside_ms(self, start: float, end: float) -> list[float]:
+        """Return the sorted latencies of the calls that were not in flight during an interval."""
+        return sorted(
+            (received - sent) * 1000
+            for sent, received in self.calls
+            if received < start or sent > end
+        )
+
     def time_to_first_response(self, since: float) -> float | None:
         """Return the seconds from `since` to the first response to a call sent after it."""
         response_times = [received for sent, received in self.calls if sent >= since]

@@ -51,6 +51,7 @@ class Job:
     request: allocator_pb2.AllocateRequest
     hold_ms: int
     ending: Ending
+    calls_model: bool = True
 
     @property
     def workflow_id(self) -> str:

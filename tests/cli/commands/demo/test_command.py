@@ -11,6 +11,7 @@ from raftalloc.cli.commands.demo import command
 from raftalloc.cli.commands.demo.collect import ReplicaDigests
 from raftalloc.cli.commands.demo.log import Violation
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
+from raftalloc.cli.commands.demo.scheduling import Preemption, Scheduling
 from raftalloc.cli.commands.demo.stats import AgentStats
 from raftalloc.cli.output import Exit
 from raftalloc.errors import InvalidRequest, Unavailable
@@ -41,7 +42,12 @@ SUMMARY = RunSummary(
     remaining=0,
 )
 NO_VIOLATIONS = CheckResults(
-    lost=[], duplicated=[], over_capacity=[], disagreements=[], over_rate_limit=[]
+    lost=[],
+    duplicated=[],
+    over_capacity=[],
+    disagreements=[],
+    over_rate_limit=[],
+    scheduling=Scheduling(preemption=Preemption("LOW a", "HIGH b", 3000)),
 )
 EQUAL_DIGESTS = ReplicaDigests(9, {"n1": ("a", "b"), "n2": ("a", "b")}, {"n1": "ok", "n2": "ok"})
 
@@ -68,7 +74,13 @@ def test_clean_run_passes_and_has_every_figure():
     assert clean.digests_equal
 
 
+def test_steady_latency_leaves_out_the_failover():
+    assert report().p99_ms == 400
+    assert report().steady_p99_ms == 10
+
+
 FAILURES = {
+    "no preemption": report(replace(NO_VIOLATIONS, scheduling=Scheduling())),
     "lost": report(replace(NO_VIOLATIONS, lost=[violation("lost")])),
     "duplicated": report(replace(NO_VIOLATIONS, duplicated=[violation("duplicated")])),
     "over capacity": report(replace(NO_VIOLATIONS, over_capacity=[violation("over_capacity")])),
@@ -138,7 +150,9 @@ def test_failed_run_exits_with_1_and_keeps_its_data(tmp_path, monkeypatch, rafta
 
 
 def test_rate_limit_violation_is_in_both_reports(monkeypatch, raftalloc):
-    stub_run(monkeypatch, replace(FAILURES["over rate limit"], outcomes={"admitted": 80}))
+    stub_run(
+        monkeypatch, replace(FAILURES["over rate limit"], outcomes={"admitted": 80, "queued": 0})
+    )
     result = raftalloc("demo", "--json")
     assert result.exit_code == Exit.FAILURE
     assert json.loads(result.stdout)["over_rate_limit"] == 1
