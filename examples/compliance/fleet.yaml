@@ -6,7 +6,7 @@ nodes:
   batch-1: {cpu: 8, memory: 32Gi, attributes: {pool: batch}}
 
 providers:
-  openai: {api_quota: 6000/min}
+  openai: {api_quota: 600/min}
   postgres: {db_connections: 50}
 
 pools:

@@ -88,6 +88,11 @@ def to_wait_ms(value: Duration | None, *, field: str) -> int:
     return 0 if value is False else to_duration_ms(value, field=field)
 
 
+def is_endless_wait(wait_ms: int) -> bool:
+    """Return whether a wait is what remains of the longest possible one."""
+    return wait_ms > DURATION_MS_MAX * 9 // 10
+
+
 def to_seconds(value: Duration, *, field: str) -> float:
     """Convert a duration to seconds, for timeouts and intervals."""
     return to_duration_ms(value, field=field) / SECOND_MS

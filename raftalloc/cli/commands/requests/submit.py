@@ -22,6 +22,7 @@ from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
 from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.times import is_endless_wait, to_epoch_ms
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -208,10 +209,16 @@ def _print_result(result: allocator_pb2.AllocateResponse) -> None:
         output.print_line("", note="result of an earlier request with this key")
 
 
+def _format_wait_end(queued: allocator_pb2.Queued) -> str:
+    if is_endless_wait(queued.deadline_ms - to_epoch_ms("now", field="wait")):
+        return "it is granted"
+    return output.format_time(queued.deadline_ms)
+
+
 def _warn_still_queued(queued: allocator_pb2.Queued) -> None:
     """Warn on stderr that the request is still queued after Ctrl-C."""
     output.print_line(
-        f"request {queued.request_id} stays in the queue until {output.format_time(queued.deadline_ms)};"
+        f"request {queued.request_id} stays in the queue until {_format_wait_end(queued)};"
         f" to cancel it: raftalloc allocation cancel {queued.request_id}",
         error=True,
     )
@@ -222,7 +229,7 @@ def _print_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
     count = f"{queued.waiting_count} members of " if queued.waiting_count > 1 else ""
     output.print_line(
         f"{count}request {queued.request_id} queued at position {queued.position},"
-        f" until {output.format_time(queued.deadline_ms)}",
+        f" until {_format_wait_end(queued)}",
         note=describe_reason(queued.why),
         error=error,
     )

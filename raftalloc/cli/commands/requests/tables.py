@@ -8,6 +8,7 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.requests.cards import CardNames, format_cards
 from raftalloc.cli.job.labels import job_columns
+from raftalloc.values.times import is_endless_wait
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,9 +33,7 @@ def allocation_table(
             output.format_amounts(allocation.resources),
             format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            output.format_time(
-                allocation.expires_ms or allocation.ends_ms or allocation.deadline_ms
-            ),
+            _format_end(allocation),
             *(cells[number] for cells in optional.values()),
         )
         for number, allocation in enumerate(allocations)
@@ -54,6 +53,20 @@ def allocation_table(
     return output.table("", columns, rows)
 
 
+def _format_end(allocation: types_pb2.Allocation) -> str:
+    """Return when a wait or a run ends. The expiry of a lease is no end, since its holder renews it."""
+    if allocation.state == types_pb2.Allocation.STATE_WAITING:
+        return _format_wait_deadline(allocation)
+    ends = allocation.ended_ms, allocation.preempt_ms, allocation.migrate_ms, allocation.ends_ms
+    return output.format_time(min(filter(None, ends), default=0))
+
+
+def _format_wait_deadline(request: types_pb2.Allocation) -> str:
+    if is_endless_wait(request.deadline_ms - request.queued_ms):
+        return "no limit"
+    return output.format_time(request.deadline_ms)
+
+
 def print_allocation(allocation: types_pb2.Allocation) -> None:
     """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
@@ -71,7 +84,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("fencing token", str(allocation.fencing_token or "")),
         ("waiting since", output.format_time(allocation.queued_ms)),
         ("members waiting", str(allocation.waiting_count or "")),
-        ("wait deadline", output.format_time(allocation.deadline_ms)),
+        ("wait deadline", _format_wait_deadline(allocation)),
         ("granted", output.format_time(allocation.granted_ms)),
         ("lease until", output.format_time(allocation.expires_ms)),
         ("ends", output.format_time(allocation.ends_ms) + imposed),

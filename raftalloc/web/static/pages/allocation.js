@@ -1,11 +1,13 @@
 import { h } from "../dom.js";
-import { amount, duration, number, words } from "../format.js";
+import { DAY, amount, duration, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { agentLink, demand, explanationView, job, nodeFilters, workflowLink } from "../widgets/requests.js";
 
+// A wait without a limit is stored as ten years.
+const ENDLESS_WAIT = 9 * 366 * DAY;
 // By the numbers of `Constraint.Operator`.
 const OPERATORS = ["", "in", "not in", "exists", ">", "<", ">=", "<=", "does not exist"];
 
@@ -79,7 +81,7 @@ function details(allocation) {
     ["Reservation", reservation_id && link("reservations", { q: reservation_id }, String(reservation_id))],
     ["Queue position", allocation.position],
     ["Queued", fullTime(allocation.queued_ms)],
-    ["Gives up", fullTime(allocation.deadline_ms)],
+    ["Gives up", allocation.deadline_ms - allocation.queued_ms > ENDLESS_WAIT ? "never" : fullTime(allocation.deadline_ms)],
     ["Granted", fullTime(allocation.granted_ms)],
     ["Lease expires", !end_reason && fullTime(allocation.expires_ms)],
     ["Ends", !end_reason && (allocation.end_imposed ? [fullTime(allocation.ends_ms), ", if a reservation needs its resources"] : fullTime(allocation.ends_ms))],

@@ -65,10 +65,11 @@ export default {
           ...budgetNotices(spending.budgets.slice(0, BUDGET_ROWS)),
           ...workflowNotices(spending.workflows),
         ]),
+        hasFleet && fleet(),
         spending.hasCalls && spendingTiles(spending.use),
         spending.budgets.length > 0 && panel("Budgets", budgetTable(spending.budgets.slice(0, BUDGET_ROWS), ["Quota", budgetOwner]), spending.budgets.length > BUDGET_ROWS && more("forecast", `All ${number(spending.budgets.length)}`)),
         spending.workflows.length > 0 && panel("Fullest workflow budgets", budgetTable(spending.workflows.slice(0, WORKFLOW_ROWS), ["Workflow", budgetWorkflow], ["Quota", budgetOwner]), more("workflows", "All workflows")),
-        hasFleet ? fleet() : [recentCalls(last_ms), bottleneck],
+        !hasFleet && [recentCalls(last_ms), bottleneck],
         panel("Replicas", loaded(replicas, replicaTable)),
       ],
     };

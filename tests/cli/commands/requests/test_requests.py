@@ -13,7 +13,9 @@ from raftalloc.api.v1 import (
     events_pb2,
     types_pb2,
 )
-from raftalloc.cli.output import Exit
+from raftalloc.cli.output import Exit, print_table
+from raftalloc.cli.commands.requests.tables import allocation_table
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
 LIVE = types_pb2.Allocation.STATE_LIVE
@@ -358,3 +360,18 @@ def test_allocation_is_resized_by_its_holder(fake_cluster, raftalloc):
     assert result.exit_code == Exit.OK, result.stderr
     sent = fake_cluster.only_request("Resize")
     assert (sent.fencing_token, dict(sent.resources)) == (3, {"cpu": 2000})
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, "-"),
+        ({"ends_ms": 3_600_000}, "01:00:00.000Z"),
+        ({"ends_ms": 3_600_000, "preempt_ms": 60_000}, "00:01:00.000Z"),
+        ({"state": WAITING, "deadline_ms": 600_000}, "00:10:00.000Z"),
+        ({"state": WAITING, "deadline_ms": DURATION_MS_MAX}, "no limit"),
+    ],
+)
+def test_until_shows_the_end_and_not_the_lease(fields, expected, capsys):
+    print_table(allocation_table([allocation(expires_ms=30_000, **fields)]))
+    assert capsys.readouterr().out.strip().endswith(expected)
