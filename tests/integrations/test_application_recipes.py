@@ -167,3 +167,9 @@ def test_pytest_recipe_passes(project, tmp_path):
         text=True,
     )
     assert "2 passed" in printed
+
+
+def test_handle_follows_a_migration(project, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    runpy.run_path(project / "migrate.py")
+    assert capsys.readouterr().out == "moving from east to west\n"
