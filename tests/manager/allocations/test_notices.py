@@ -15,6 +15,7 @@ from raftalloc.client.handles.session import Session
 from raftalloc.client.handles.waiting import polls
 from raftalloc.client.rpc import pings, redial, retry
 from raftalloc.client.rpc.members import Members
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import Address
 from raftalloc.errors import InvalidRequest, Unauthenticated
 from raftalloc.server.transport.grpc_server import GrpcServer
@@ -365,6 +366,28 @@ def test_idle_manager_replaces_its_dead_connection_to_a_replica(
         await call(manager)
         proxy.generation += 1
         assert await call(manager)
+
+    serve(scenario)
+
+
+def test_lost_connection_is_not_redialled_by_grpc(serve, free_ports):
+    async def scenario(served):
+        proxy, (port,) = BlackHole(None, served.port), free_ports(1)
+        await proxy.start(port)
+        address = f"127.0.0.1:{port}"
+        transport = GrpcTransport(address, token=served.token.secret, members=Members([address]))
+        served.stack.push_async_callback(transport.close)
+        lost = asyncio.Event()
+        transport.on_members_lost = lost.set
+        await transport.request_members()
+        (stream,) = transport._streams
+        await stream.wait_open(WAIT_TIMEOUT_S)
+        stream.has_announced_members = True  # An embedded replica announces none.
+        await proxy.close()
+        await lost.wait()
+        await until(lambda: not transport._channels.is_open())
+        await transport.request_members()
+        assert transport._channels._current is None
 
     serve(scenario)
 

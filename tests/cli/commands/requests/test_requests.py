@@ -13,8 +13,8 @@ from raftalloc.api.v1 import (
     events_pb2,
     types_pb2,
 )
-from raftalloc.cli.output import Exit, print_table
 from raftalloc.cli.commands.requests.tables import allocation_table
+from raftalloc.cli.output import Exit, print_table
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
