@@ -594,7 +594,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
     times += list(state.fleet.deadlines_ms)
     times += [attempt.retry_ms for attempt in state.fleet.drains.values()]
     times += [burst.until_ms or burst.full_ms for burst in state.quotas.bursts.values()]
-    times += list(state.quotas.overruns.values())
+    times += map(state.overrun_check_ms, state.quotas.overruns)
     times += map(state.quotas.adjustments.deadline_ms, state.quotas.adjustments.activations)
     times += [event.until_ms for event in state.fleet.load_reports.by_row.values()]
     times += [

@@ -148,7 +148,7 @@ def apply_overrun_or_burst(state: State, event: QuotaOverrun | QuotaBurst) -> No
     if isinstance(event, QuotaOverrun):
         search_wakeups.before_overrun(state, row, event)
         quotas.set_overrun(row, event.deadline_ms)
-        state.deadlines.push(event.deadline_ms, TimerType.OVERRUN, event.quota)
+        state.deadlines.push(state.overrun_check_ms(row), TimerType.OVERRUN, event.quota)
         return
     if event.until_ms or event.spent or event.full_ms:
         quotas.bursts[row] = event

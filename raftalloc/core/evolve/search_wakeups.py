@@ -68,7 +68,8 @@ def wake_all(state: State, *, may_be_due: bool = False) -> None:
         pending.next_search_ms = min(at_ms, pending.next_search_ms or at_ms)
         state.schedule_head_timers(request_id)
     for row, searched_ms in work.counted(dormant.overruns.items(), 3):
-        at_ms = min(repeat_ms(searched_ms, from_ms), state.quotas.overruns[row])
+        at_ms = repeat_ms(searched_ms, from_ms)
+        at_ms = min(at_ms, state.overrun_check_ms(row) or at_ms)
         state.quotas.set_overrun(row, at_ms)
         state.deadlines.push(at_ms, TimerType.OVERRUN, state.quotas.names[row])
     dormant.requests.clear()
@@ -82,8 +83,9 @@ def on_sought(state: State, event: events.Sought) -> None:
 
 
 def before_overrun(state: State, row: int, event: QuotaOverrun) -> None:
-    """Make a quota's search dormant if its next check is put off for longer than usual."""
+    """Make a quota's search dormant if it has no next check, or a later one than usual."""
     usual_ms = state.now_ms + state.queue.settings.grace_ms + SEARCH_INTERVAL_MS
     state.dormant_searches.overruns.pop(row, None)
-    if row in state.quotas.overruns and event.deadline_ms > usual_ms:
+    awaits_change = event.deadline_ms == state.now_ms or event.deadline_ms > usual_ms
+    if awaits_change and row in state.quotas.overruns and state.rules.prompted_searches:
         state.dormant_searches.overruns[row] = state.now_ms

@@ -186,7 +186,7 @@ class QuotaOverrun:
 
     Attributes:
         quota: Quota name.
-        deadline_ms: Time when the excess is preempted, or 0 if the overrun has ended.
+        deadline_ms: Time from which the excess is preempted, as far as it can be, or 0 if the overrun has ended.
     """
 
     quota: str

@@ -39,7 +39,7 @@ from tools.support.choices import SeededRandom
 HANDLED_STATE = {
     State: {
         "access", "allocations", "caches", "budgets", "deadlines", "delegations",
-        "demand_mix", "fleet", "freed", "index",
+        "demand_mix", "dormant_searches", "fleet", "freed", "index",
         "kinds", "label_index", "meters", "next_id", "now_ms", "planned_starts", "pools", "preemptions", "prices",
         "queue", "quotas", "operations", "recovery", "reservations", "rules_version", "sessions",
         "strings", "templates",

@@ -6,10 +6,11 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Preempting, Sought
+from raftalloc.core.model.quota_spec import QuotaOverrun
 from raftalloc.core.model.rules import RULES, RULES_5
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.preemption.harness import low, quotas, team, urgent
-from tests.core.support.commands import allocate, node, reserve
+from tests.core.support.commands import allocate, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 from tools.simulation.rng import RandomSource
 from tools.statemachine.dormant_searches import check_dormant_searches
@@ -25,6 +26,35 @@ def test_waiting_and_renewing_log_no_searches():
         harness.advance(30 * MINUTE)
         harness.submit(c.Renew(held.subject, held.token, "a"))
     assert len(harness.events(Sought)) == 1
+
+
+def test_overrun_of_protected_work_is_checked_only_after_a_change():
+    harness = Harness(
+        SETTINGS, node("n", cpu=8), allocate(cpu=4, protected=True), quota("a", cpu=2)
+    )
+    harness.advance(HOUR)
+    assert len(harness.events(QuotaOverrun)) == 2
+    harness.submit(allocate("b", cpu=1))
+    harness.advance(HOUR)
+    assert len(harness.events(QuotaOverrun)) == 3
+    harness.release(1)
+    assert not harness.state.quotas.overruns
+
+
+def test_overrun_is_enforced_when_the_minimum_run_time_ends():
+    settings = replace(SETTINGS, min_run_ms=HOUR)
+    harness = Harness(settings, node("n", cpu=8), allocate(cpu=4), quota("a", cpu=2))
+    harness.advance(DAY)
+    assert [at_ms for at_ms, _ in harness.timed_events(Preempting)] == [SECOND + HOUR]
+
+
+def test_rival_searches_once_however_many_claims_a_bucket_makes():
+    harness = Harness(node("n", cpu=9), low(cpu=1, count=8), urgent(cpu=1))
+    rival = harness.submit(urgent(cpu=9))
+    harness.submit(*[allocate(cpu=1, wait_ms=DAY)] * 8)
+    harness.submit(replace(SETTINGS, min_run_ms=0))
+    assert len(harness.events(Preempting)) == 8
+    assert harness.values(Sought, "request_id").count(rival.subject) == 1
 
 
 def minimum_run_time(harness):

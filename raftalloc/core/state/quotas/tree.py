@@ -332,11 +332,9 @@ class Quotas:
         """Set the time when a quota's excess usage is preempted, or clear it with 0."""
         _set_or_remove(self.overruns, row, deadline_ms, present=deadline_ms > 0)
 
-    def deadline_ms(self, name: str, *, burst: bool) -> int:
-        """Return the overrun deadline or, with `burst`, the burst's end or recharge; 0 if none."""
+    def burst_deadline_ms(self, name: str) -> int:
+        """Return the time of a burst's end or recharge, or 0."""
         row = self.row(name)
-        if not burst:
-            return self.overruns.get(row, 0)
         if row not in self.bursts:
             return 0
         # `until_ms` is set only during a burst. `full_ms` is when a whole burst is available again.
