@@ -37,6 +37,7 @@ from raftalloc.analytics.rates import SUM, Part, Rates, to_micros
 from raftalloc.analytics.rollups.measures import OTHERS
 from raftalloc.core.model.events import (
     READY,
+    Detached,
     Ended,
     Event,
     EventRecord,
@@ -108,6 +109,7 @@ class _Holder:
     since_ms: int
     reservation_id: int = 0
     ends_ms: int = 0
+    own_type: str = ""
 
 
 class Ledger:
@@ -185,6 +187,7 @@ class Ledger:
             self.now_ms,
             allocation.reservation_id,
             allocation.ends_ms,
+            allocation.agent_type,
         )
 
     def add_reservation(self, reservation: ReservationMade) -> None:
@@ -258,6 +261,8 @@ class Ledger:
             if event.allocation_id in self._stopped and not 0 < event.ends_ms <= self.now_ms:
                 self._stopped.remove(event.allocation_id)
                 self._charge(event.allocation_id)
+        if type(event) is Detached:
+            self._detach(event)
         if type(event) is Ended:
             del self._holders[event.allocation_id]
             del self._granted[event.allocation_id]
@@ -268,6 +273,16 @@ class Ledger:
         if isinstance(event, Ended | RulesSwitched):
             for replacement_id in self._originals:
                 self._charge(replacement_id)
+
+    def _detach(self, event: Detached) -> None:
+        """Return a draw's amounts to its reservation, and charge it as an ordinary allocation."""
+        self._set_parts(event.allocation_id, {})
+        holder = self._holders[event.allocation_id]
+        holder.reservation_id = 0
+        holder.cause = REQUESTED
+        if not event.is_ending:
+            holder.agent_type = holder.own_type
+        self._charge(event.allocation_id)
 
     def _charge(self, allocation_id: int) -> None:
         """Charge a running allocation, except for the provider parts that its original also has."""
@@ -562,9 +577,12 @@ def _read_allocation(state: State, row: int) -> OpeningAllocation:
         state.kinds.names[kind]: (state.fleet.ids[supplier], amount)
         for kind, amount, supplier in allocations.parts(row)
     }
+    # A cancelled reservation's quota pays for the grace period of its draws.
+    payer = state.quotas.names[allocations.get(row, "quota")]
+    is_draw = allocations.get(row, "reservation_id")
     return OpeningAllocation(
         names.text(allocations.get(row, "agent")),
-        names.text(allocations.get(row, "agent_type")),
+        names.text(allocations.get(row, "agent_type")) if is_draw else payer,
         names.text(allocations.get(row, "workflow")),
         allocations.get(row, "reservation_id"),
         allocations.get(row, "replaces"),

@@ -47,14 +47,15 @@ from raftalloc.analytics.rollups.measures import (
 from raftalloc.analytics.rollups.migrations import Migrations
 from raftalloc.analytics.rollups.reservations import Draw, Reservations
 from raftalloc.analytics.rollups.spans import count_spans
-from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Resized
+from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Detached, Resized
 
 NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "reservation_id")
 GRANT_NAMES: Final = ("agent_id", "workflow_id", "agent_type", "node_id")
-"""With `NUMBERS`, `demand`, `suppliers` and `replaces`, the columns that `insert` needs."""
+"""With `NUMBERS`, `demand`, `suppliers`, `replaces`, `payer` and `END_IMPOSED`, the columns that `insert` needs."""
 _CODES: Final = (
     *GRANT_NAMES, "demand", "sites", "payer", AGENT, WORKFLOW, PATH, CAUSE, POOL, SHAPE,
 )  # fmt: skip
+END_IMPOSED: Final = "end_imposed"
 _IS_CHARGED: Final = "is_charged"
 _POSTED: Final = ("reservation_id", "demand", "sites", AGENT, WORKFLOW, PATH, CAUSE, SHAPE)
 _HISTORY_NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms", "ends_ms")
@@ -75,7 +76,7 @@ class Allocations:
         self._reservations = reservations
         self._live: Columns = {name: np.zeros(0, np.int64) for name in NUMBERS}
         self._live |= {name: np.zeros(0, np.int32) for name in _CODES}
-        self._live[_IS_CHARGED] = np.zeros(0, np.bool_)
+        self._live |= {name: np.zeros(0, np.bool_) for name in (_IS_CHARGED, END_IMPOSED)}
         self._postings: list[Columns] = []
         self.migrations = Migrations()
         self.victims: set[int] = set()
@@ -97,6 +98,8 @@ class Allocations:
         grants |= {
             "demand": events.vectors("demand"),
             "suppliers": events.string_lists("suppliers"),
+            "payer": grants["agent_type"],
+            END_IMPOSED: events.numbers(END_IMPOSED),
         }
         self.insert(grants, events.times)
         grants[AT] = events.times
@@ -120,10 +123,9 @@ class Allocations:
         names = self._names
         admissions = self._labels.admissions
         drawn_from = grants["reservation_id"]
-        grants["payer"] = grants["agent_type"]
         if drawn_from.any():
             owners = self._label_numbers(drawn_from, self._reservation_owner)
-            grants["payer"] = np.where(owners == names[""], grants["agent_type"], owners)
+            grants["payer"] = np.where(owners == names[""], grants["payer"], owners)
         causes = np.where(drawn_from > 0, names[DRAWN], names[REQUESTED])
         grants[CAUSE] = np.where(grants["replaces"] > 0, names[MIGRATION], causes)
         grants[AGENT] = admissions[AGENT].admit_codes(names, grants["agent_id"])
@@ -190,11 +192,12 @@ class Allocations:
             self._live[_IS_CHARGED][rows] = True
             self._post(take(self._live, rows), times[resumed[first]], +1)
 
-    def detach(self, allocation_id: int, at_ms: int) -> None:
-        """Charge a draw to its own agent type from now on."""
-        _, rows = self._find(np.array([allocation_id]))
+    def detach(self, event: Detached, at_ms: int) -> None:
+        """Charge a draw to its own agent type from now on, unless it only stays for a grace period."""
+        _, rows = self._find(np.array([event.allocation_id]))
+        self._live[END_IMPOSED][rows] |= event.is_ending
         changes = {
-            "payer": self._live["agent_type"][rows],
+            "payer": self._live["payer" if event.is_ending else "agent_type"][rows],
             "reservation_id": np.zeros(len(rows), np.int64),
             CAUSE: np.full(len(rows), self._names[REQUESTED]),
         }
@@ -234,7 +237,7 @@ class Allocations:
             facts.add_columns(measures.PREEMPTIONS, preempted, np.ones_like(preempted[AT]))
             parts, amounts = self._split(preempted)
             count_spans(facts, measures.LOST_WORK, parts, amounts, parts["granted_ms"])
-        history = {name: ended[name] for name in _HISTORY} | {"preempted": is_preempted}
+        history = _to_history(ended) | {"preempted": is_preempted}
         return {**history, "ended_ms": ended[AT], "reason": reasons}, events.times[~is_known]
 
     def overdue(self, now_ms: int) -> tuple[Array, Array]:
@@ -290,20 +293,22 @@ class Allocations:
 
     def history(self) -> Frame:
         """Return the live allocations in the form of the rows that `end` returns."""
-        columns = {name: self._live[name] for name in _HISTORY}
+        columns = _to_history(self._live)
         for name, value in (("ended_ms", 0), ("preempted", 0), ("reason", self._names[""])):
             columns[name] = np.broadcast_to(value, len(self))
         return self._names.frame(columns, HISTORY_NUMERIC)
 
     def save(self) -> Frame:
-        return self._names.frame(self._live, (*NUMBERS, _IS_CHARGED))
+        return self._names.frame(self._live, (*NUMBERS, _IS_CHARGED, END_IMPOSED))
 
     def load(self, saved: Frame, names: Names) -> None:
         """Replace the allocations, and use the codes of `names` from now on."""
         self._names = names
+        # Checkpoints of 0.5.0 and earlier lack this column.
+        columns = {END_IMPOSED: np.zeros(len(saved), np.bool_), **saved.columns}
         for name, column in self._live.items():
             values = {name: saved.values[name]} if name in saved.values else {}
-            adopted = names.adopt(Frame({name: saved.columns[name]}, values))[name]
+            adopted = names.adopt(Frame({name: columns[name]}, values))[name]
             self._live[name] = adopted.astype(column.dtype)
 
     def _find(self, allocation_ids: Array) -> tuple[Array, Array]:
@@ -440,6 +445,12 @@ class Allocations:
 
     def _relocate(self, sites: Sequence[Site]) -> tuple[Site, ...]:
         return self._labels.locate(map(itemgetter(0), sites))
+
+
+def _to_history(rows: Columns) -> Columns:
+    """Select the history's columns. It omits imposed ends, which say nothing about run times."""
+    declared_ends = np.where(rows[END_IMPOSED], 0, rows["ends_ms"])
+    return {name: rows[name] for name in _HISTORY} | {"ends_ms": declared_ends}
 
 
 def _flatten(names: Names, codes: Array) -> tuple[Array, Array, list[Value]]:

@@ -106,8 +106,10 @@ class BatchDecoder:
         default = self._defaults[at]
         if default is MISSING:
             return [table[at] for table in self._tables]
-        assert type(default) is int, "only numbers can be filled in for blocks that omit a field"
-        return [table[at] if at < len(table) else default for table in self._tables]
+        assert isinstance(default, int), (
+            "only numbers can be filled in for blocks that omit a field"
+        )
+        return [table[at] if at < len(table) else int(default) for table in self._tables]
 
     def _list_streams(self, field: str) -> tuple[Array, Array, list[Array]]:
         """Return each event's list length, each block's number of items, and the item streams."""

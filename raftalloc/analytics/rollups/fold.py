@@ -356,7 +356,7 @@ class Fold:
             case Resized():
                 self._resizes.append((at_ms, event))
             case Detached():
-                self.allocations.detach(event.allocation_id, at_ms)
+                self.allocations.detach(event, at_ms)
             case RulesSwitched():
                 migrations = self.allocations.migrations
                 migrations.set_rules(event.version)

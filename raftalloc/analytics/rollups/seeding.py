@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftalloc.analytics.rollups.allocations import GRANT_NAMES, NUMBERS
+from raftalloc.analytics.rollups.allocations import END_IMPOSED, GRANT_NAMES, NUMBERS
 from raftalloc.analytics.rollups.fold import Fold
 from raftalloc.analytics.rollups.frames import Array, Columns, Names
 from raftalloc.analytics.rollups.migrations import Migrations
@@ -69,6 +69,8 @@ def seed(fold: Fold, state: State, index: int, at_ms: int, chain: bytes) -> None
         grants["waited_ms"] = np.array(
             [waits.get(each, 0) for each in grants["allocation_id"].tolist()]
         )
+        quota_rows = columns["quota"][part].tolist()
+        grants["payer"] = fold.names.encode([state.quotas.names[row] for row in quota_rows])
         fold.allocations.insert(grants, fold.now_ms)
     fold.flush()
     fold.index = index
@@ -177,7 +179,7 @@ def _to_columns(allocations: list[Allocation], names: Names) -> Columns:
         name: names.encode([getattr(each, name) for each in allocations])
         for name in (*GRANT_NAMES, "demand", "suppliers")
     }
-    for name in (*NUMBERS, "replaces"):
+    for name in (*NUMBERS, "replaces", END_IMPOSED):
         if name != "waited_ms":
             columns[name] = np.array([getattr(each, name) for each in allocations], np.int64)
     return columns

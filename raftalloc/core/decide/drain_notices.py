@@ -16,7 +16,11 @@ from raftalloc.core.decide.pools.evictions import misplaced_ids
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.events.preemption import FOR_NODE
 from raftalloc.core.preemption.eligibility import Gangs, column, with_other_half
-from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.preemption.notices import (
+    awaits_release,
+    build_preempting_event,
+    build_spared_event,
+)
 from raftalloc.core.state.root import State
 
 
@@ -54,7 +58,10 @@ def _victim_deadlines(state: State) -> dict[int, int]:
         rows = work.counted(map(state.allocations.row, ids), 5)
         unmoved = [row for row in rows if with_other_half(state, row) == [row]]
         staying = [row for row in unmoved if _outlasts(state, row, deadline_ms)]
-        for row in work.counted(gangs.with_stranded(staying), 2):
+        stranded = gangs.with_stranded(staying)[len(staying) :]
+        # Work that awaits its release may still run, and its node would be granted to others.
+        revocable = [row for row in work.counted(stranded, 2) if not awaits_release(state, row)]
+        for row in work.counted(staying + revocable, 2):
             if _outlasts(state, row, deadline_ms):
                 deadlines.setdefault(row, deadline_ms)
     return deadlines

@@ -22,6 +22,7 @@ from raftalloc.core.model.events import (
     Event,
     Renewed,
 )
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -53,6 +54,9 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
     if not ttl_ms and not command.extension_ms:
         return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
     if command.extension_ms and ends_ms:  # Without an end, there is nothing to extend.
+        if allocations.get(row, "preemptor") == FOR_CLOSED_WINDOW:
+            subject = str(command.allocation_id)
+            return Rejection(rejections.RESERVATION_NOT_OPEN, "preempt_ms", subject)
         new_ends_ms = ends_ms + command.extension_ms
         rejection = check_extension(state, row, ends_ms, new_ends_ms)
         if rejection is None and state.is_uncharged(row):  # It is a migration's replacement.

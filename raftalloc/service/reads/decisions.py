@@ -29,7 +29,7 @@ from raftalloc.core.model.events import (
     Queued,
     Refused,
 )
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_GANG, FOR_NODE
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, Blocker, BlockerSets, Explanation
 from raftalloc.core.model.rejections import POOL_DEDICATED
@@ -190,9 +190,10 @@ def _explain_migration(
 
 
 def _explain_lost_place(state: State, event: Event) -> Decision | None:
-    """Explain a notice for a drain, or for a reservation that ends early."""
+    """Explain a notice for a node that leaves service, or for a reservation that ends early."""
     causes = {
         FOR_NODE: (DRAINED, "it or a member of its gang must leave its node or provider"),
+        FOR_GANG: (DRAINED, "a member of its gang lost its node or provider"),
         FOR_CLOSED_WINDOW: (RESERVATION_ENDED, "its reservation was cancelled or changed"),
     }
     if not isinstance(event, Preempting) or event.preemptor not in causes:

@@ -251,7 +251,8 @@ class _SampledFork(Fork):
     def _draw_ends(self, rows: Column) -> None:
         allocations = self.state.allocations
         columns = allocations.table.columns
-        keys = 2 * columns["agent_type"][rows].astype(np.int64) + (columns["ends_ms"][rows] > 0)
+        has_duration = (columns["ends_ms"][rows] > 0) & (columns["end_imposed"][rows] == 0)
+        keys = 2 * columns["agent_type"][rows].astype(np.int64) + has_duration
         for key in np.unique(keys).tolist():
             is_declared = bool(key % 2)
             run_times = self._run_times.get((self.state.strings.text(key // 2), is_declared))

@@ -6,9 +6,11 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model import events as e
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.pools import DRAIN, MoveNodes, SetPool
+from raftalloc.core.model.rejections import RESERVATION_NOT_OPEN
 from raftalloc.core.model.rules import RULES_5
-from tests.core.support.commands import allocate, node, quota, reserve
+from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 
 GRACE = 30 * SECOND
@@ -102,6 +104,34 @@ def test_cancelled_reservation_leaves_its_draws_a_grace_period(draw, requeued):
     assert notices(harness) == [(MINUTE, MINUTE + GRACE)]
     assert ends(harness) == [(MINUTE + GRACE, e.RESERVATION_ENDED)]
     assert requeued_counts(harness) == requeued
+
+
+@pytest.mark.parametrize(
+    ("removed", "last_end"),
+    [("n", (SECOND + GRACE, e.PREEMPTED)), ("nm", (SECOND, e.NODE_REMOVED))],
+)
+def test_gang_that_loses_nodes_is_requeued_once_as_a_whole(removed, last_end):
+    harness = Harness(node("n", cpu=4), node("m", cpu=4), replace(WORK, count=2, gang=True))
+    harness.submit(*(c.RemoveNode(name, force=True) for name in removed))
+    harness.advance(HOUR)
+    assert ends(harness) == [(SECOND, e.NODE_REMOVED), last_end]
+    assert requeued_counts(harness) == [2]
+
+
+def test_drain_frees_no_other_node_whose_work_awaits_release():
+    gang = allocate(cpu=4, count=2, gang=True, terms=PlacementSpec(await_release=True))
+    harness = Harness(node("n", cpu=4), node("m", cpu=4), gang, DRAIN_NODE)
+    harness.advance(HOUR)
+    assert harness.values(e.Ended, "node_id") == ["n"]
+
+
+def test_draw_of_a_cancelled_reservation_cannot_be_extended():
+    harness = Harness(node("n", cpu=4), reserve(cpu=4, start_ms=0, duration_ms=HOUR))
+    draw = harness.submit(allocate(cpu=4, reservation_id=1, lease_ttl_ms=MINUTE))
+    harness.submit(c.CancelReservation(1))
+    renew = c.Renew(draw.subject, draw.token, "a")
+    assert harness.submit(renew).rejection is None
+    assert code_of(harness.submit(replace(renew, extension_ms=HOUR))) == RESERVATION_NOT_OPEN
 
 
 def test_operator_gives_notice_even_to_draws_without_a_lease():

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_GANG, FOR_NODE
 from raftalloc.core.model.saved_request import NO_REQUEUE
 from tests.core.oracle import admission
 from tests.core.oracle.admission import earliest_backfill_turn
@@ -40,6 +40,14 @@ def check_victim(world: World, event: events.Preempting, command=None) -> None:
     live, settings = world.live[event.allocation_id], world.queue
     if event.preemptor == FOR_NODE:
         _check_drain_notice(world, live, event, command)
+        return
+    if event.preemptor == FOR_GANG:
+        gang_id = live.grant.wish.gang_id
+        gang = [each for each in world.live.values() if each.grant.wish.gang_id == gang_id]
+        assert gang_id
+        assert any(each.preempt_ms for each in gang)
+        assert live.grant.again != NO_REQUEUE
+        assert event.deadline_ms == world.now_ms + settings.grace_ms
         return
     if event.preemptor == FOR_CLOSED_WINDOW:
         assert isinstance(command, commands.CancelReservation)

@@ -14,7 +14,7 @@ from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, 
 from raftalloc.service.reads.start_ranges import predict_ranges
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, RecordedLog
 from tests.core.support.budgets import set_quota
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.service.reads.start_workload import recent_work, score
 
 pytestmark = pytest.mark.slow
@@ -53,6 +53,18 @@ def test_arbitrary_durations_are_ignored():
         (granted,) = log.at(log.now, allocate(cpu=8000, duration_ms=hours * 3_600_000))
         log.at(log.now + 600, Release(granted.subject, granted.token, "a"))
     log.at(DAY, allocate(cpu=8000, duration_ms=DAY * 1000))
+    assert seconds_into_run(predict(log).median_ms) == 600
+
+
+def test_imposed_ends_are_not_declared_durations():
+    distant = reserve("b", cpu=8000, start_ms=EPOCH_MS + 5 * DAY * 1000, duration_ms=60_000)
+    log = RecordedLog(node("n", cpu=8000), distant)
+    for _ in range(20):
+        (granted,) = log.at(log.now, allocate(cpu=8000))
+        log.at(log.now + 600, Release(granted.subject, granted.token, "a"))
+    log.at(DAY, allocate(cpu=8000))
+    assert log.state.allocations.imposed
+    assert {each.duration_ms for each in recent_work(log).arrivals} == {0}
     assert seconds_into_run(predict(log).median_ms) == 600
 
 

@@ -293,6 +293,8 @@ def format_details(event: events_pb2.Event) -> str:
         parts.append(output.pluralize(len(detail["prices"]) + len(detail["token_prices"]), "price"))
     if event.type == "Preempting" and detail["preemptor"] > 0:
         parts.append(f"for {detail['preemptor']}")
+    if event.type == "Detached" and detail.get("is_ending"):
+        parts.append("for the grace period")
     if event.type == "Terminated":
         parts.append(f"(by {detail['principal']})")
     if event.type == "NodeContactChanged":

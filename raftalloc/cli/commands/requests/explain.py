@@ -70,7 +70,7 @@ def explain(
     show_explanation(connection, request)
 
 
-_EARLY_ENDS = {"DRAINED": "of a drain", "RESERVATION_ENDED": "its reservation ends early"}
+_EARLY_ENDS = ("DRAINED", "RESERVATION_ENDED")
 
 
 def show_explanation(connection: Connection, request: allocator_pb2.ExplainRequest) -> None:
@@ -137,7 +137,7 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
     if not (is_paused or _has_lost_its_place(response.decision)):  # Neither searches for nodes.
         output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
-    if not _verdict_says_all(response):
+    if not (_verdict_says_all(response) or _early_end_cause(response)):
         print_blockers(response)
         _print_blocker_sets(response)
     if response.changes:
@@ -162,6 +162,12 @@ def _verdict_says_all(response: allocator_pb2.ExplainResponse) -> bool:
     return len(response.blockers) == 1 and [response.never.field] == [
         f"resources.{kind}" for kind in kinds
     ]
+
+
+def _early_end_cause(response: allocator_pb2.ExplainResponse) -> str:
+    """Return why a victim lost its node or reservation, or an empty string."""
+    blockers = response.blockers if _has_lost_its_place(response.decision) else ()
+    return next((each.message for each in blockers if each.code in _EARLY_ENDS), "")
 
 
 def _has_lost_its_place(decision: allocator_pb2.Decision) -> bool:
@@ -194,8 +200,7 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
         name = f"{name}{where}, because quota {decision.quota} {cause}"
         where = ""
     elif _has_lost_its_place(decision):
-        causes = [_EARLY_ENDS[each.code] for each in response.blockers if each.code in _EARLY_ENDS]
-        name = f"{name}{where}, because {causes[0] if causes else 'of a pool move'}"
+        name = f"{name}{where}, because {_early_end_cause(response) or 'of a pool move'}"
         where = ""
     output.print_line(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",

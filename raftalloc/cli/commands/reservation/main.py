@@ -100,6 +100,7 @@ def trigger(
 def cancel(connection: Connection, reservation_id: ReservationId) -> None:
     """Cancel a reservation and end the allocations made from it.
 
+    They get a notice and the grace period, except your own that named it and have no lease.
     The ID of a recurring reservation cancels all its occurrences.
     """
 

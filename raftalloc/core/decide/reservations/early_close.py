@@ -11,6 +11,7 @@ cancel a reservation in order to release them.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import build_ended_event
@@ -39,7 +40,7 @@ def release_draws(state: State, group: list[Reservation], caller: str) -> Iterat
         # Bookings count on ends but not on notices, which can be withdrawn.
         yield Renewed(get(row, "id"), min(get(row, "expires_ms"), deadline_ms), deadline_ms)
         if get(row, "reservation_id"):
-            yield shared_draws.build_detached_event(state, row)
+            yield replace(shared_draws.build_detached_event(state, row), is_ending=True)
 
 
 def give_notice(state: State, reservation: Reservation) -> Iterator[Event]:

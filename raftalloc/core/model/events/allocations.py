@@ -158,14 +158,14 @@ class Stayed:
 class Detached:
     """A draw outlived the shared reservation that it had not named, and is now charged to its own quota.
 
-    A draw with a notice for its cancelled reservation is detached too, but stays charged as before.
-
     Attributes:
         allocation_id: The allocation, which remains active.
         reservation_id: The reservation, which is ending.
         agent_id: Owning agent.
         workflow_id: Owning workflow.
         node_id: The allocation's node.
+        is_ending: Whether it only stays for the grace period after a cancellation. It may then be a
+            named draw, and remains charged to the reservation's quota.
     """
 
     allocation_id: int
@@ -173,6 +173,7 @@ class Detached:
     agent_id: str
     workflow_id: str
     node_id: str
+    is_ending: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,8 @@ FOR_NODE: Final = -(1 << 30)
 """The preemptor of work that must leave its node or provider. No budget has so low a number."""
 FOR_CLOSED_WINDOW: Final = FOR_NODE - 1
 """The preemptor of work whose reservation was cancelled or shortened."""
+FOR_GANG: Final = FOR_NODE - 2
+"""The preemptor of the rest of a gang that lost a node, and is requeued as a whole."""
 
 
 def is_budget_preemptor(preemptor: int) -> bool:
@@ -36,7 +38,8 @@ class Preempting:
     Attributes:
         allocation_id: The victim.
         preemptor: ID of the preempting request, reservation, pool eviction or migration claim; 0 for
-            an exceeded quota, negative for an exhausted budget, a drain or a reservation that ends early.
+            an exceeded quota, negative for an exhausted budget, a node that leaves service or a
+            reservation that ends early.
         deadline_ms: Time when the victim ends, unless it is released or spared first.
         agent_id: The victim's agent.
         workflow_id: The victim's workflow.

@@ -126,7 +126,7 @@ export function reservationAction({ id, principal, agent_type, maintenance }) {
   const reason = isOwn ? obstacle("reserve") : obstacle("terminate", { quota: agent_type });
   return confirmButton("Cancel", reason, {
     title: `Cancel reservation ${id}?`,
-    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up, and the allocations that named it end."), !isOwn && reasonField],
+    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up, and the allocations that named it end within the grace period."), !isOwn && reasonField],
     verb: "Cancel reservation",
     danger: true,
     action: isOwn ? "cancel_reservation" : "terminate",

@@ -102,6 +102,17 @@ def test_quota_preemption_shows_its_reason(code, words, fake_cluster, raftalloc)
     assert f"Preempting 7 on n1, {words}" in raftalloc("explain", "7").stdout.replace("\n", " ")
 
 
+@pytest.mark.parametrize("code", ["DRAINED", "RESERVATION_ENDED"])
+def test_early_end_shows_its_cause_and_no_blockers(fake_cluster, raftalloc, code):
+    decision = allocator_pb2.Decision(event="Preempting")
+    blocker = allocator_pb2.Blocker(code=code, message="it must leave")
+    response = Response(verdict=Response.VERDICT_MUST_WAIT, decision=decision, blockers=[blocker])
+    fake_cluster.respond("Explain", response)
+    printed = raftalloc("explain", "7").stdout
+    assert "because it must leave" in printed
+    assert "BLOCKER" not in printed
+
+
 def test_burst_is_shown(fake_cluster, raftalloc):
     burst = allocator_pb2.Burst(quota="team", until_ms=1_700_000_000_000)
     fake_cluster.respond("Explain", Response(verdict=Response.VERDICT_FITS_NOW, bursts=[burst]))

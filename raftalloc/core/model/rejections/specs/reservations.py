@@ -46,6 +46,11 @@ SPECS: Final = (
                 "cannot extend the allocation past the end of reservation {subject}",
                 "request a shorter extension",
             ),
+            Variant(
+                "preempt_ms",
+                "cannot extend allocation {subject}: its reservation was cancelled or shortened",
+                "submit a new request",
+            ),
         ),
     ),
     RejectionSpec(
