@@ -12,15 +12,21 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare import contested, nominal
+from raftalloc.core.fairshare import counting, nominal
 from raftalloc.core.fairshare.drf import affected_requests, depends_on_all_usage, ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_group
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
     Promised,
     Queued,
+    ReservationDefined,
+    ReservationEnded,
+    ReservationMade,
 )
 from raftalloc.core.model.events.preemption import is_budget_preemptor
+from raftalloc.core.model.pools import PoolDeleted, PoolSet
+from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.throttle_events import RateLimitDeleted, RateLimitSet
 from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
@@ -31,6 +37,12 @@ from raftalloc.core.state.queue.buckets import UNKNOWN
 from raftalloc.core.state.queue.plans import kind_of
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
+
+TYPE_SETTINGS = dict.fromkeys((
+    PoolSet, PoolDeleted, RateLimitSet, RateLimitDeleted,
+    ReservationDefined, ReservationMade, ReservationEnded,
+))  # fmt: skip
+"""The events that can change `Caches.named_types`."""
 
 # Time
 
@@ -153,6 +165,11 @@ def on_tree_changed(state: State) -> None:
     wake_all(state)
 
 
+def on_type_settings_changed(state: State) -> None:
+    """Handle a change to a pool, reservation or rate limit that may name an agent type."""
+    state.caches.named_types = None
+
+
 def on_quota_collected(state: State) -> None:
     """Handle the removal of an idle quota, whose weight no longer dilutes its siblings' shares."""
     state.caches.shares.clear()
@@ -241,7 +258,7 @@ def on_capacity_charged(
 def _on_pools_charged(state: State, suppliers: Iterable[int]) -> None:
     """Handle a change to the usage of dedicated pools, which need not be that of their owners."""
     for supplier in suppliers:
-        if supplier >= 0 and (owners := contested.pool_owners(state, supplier)):
+        if supplier >= 0 and (owners := counting.of(state).pool_owners(state, supplier)):
             state.caches.shares.invalidate(owners)
             on_order_changed(state)
 
@@ -297,9 +314,17 @@ def on_batch_applied(state: State) -> None:
 
 def before_resize(state: State, row: int) -> None:
     state.quotas.needs_overrun_check |= state.rules.external_bindings  # `Rebind` ignores quotas.
-    if row in state.allocations.imposed or not state.allocations.get(row, "ends_ms"):
+    if _may_lack_duration(state, row) or not state.allocations.get(row, "ends_ms"):
         state.caches.unplannable.clear()
     on_order_changed(state)
+
+
+def _may_lack_duration(state: State, row: int) -> bool:
+    """Return whether an allocation's end may come from a window."""
+    if row in state.allocations.imposed:
+        return True
+    saved_id = state.rules.open_ended_plans and state.allocations.get(row, "wish")
+    return bool(saved_id and decode_saved_request(state.strings.text(saved_id)).window_id)
 
 
 def on_moved(state: State) -> None:
@@ -313,7 +338,7 @@ def on_moved(state: State) -> None:
 def on_extended(state: State, row: int) -> None:
     """Handle an allocation's new end time."""
     _drop_timelines(state, _suppliers(state, row))
-    if row in state.allocations.imposed:
+    if _may_lack_duration(state, row):
         state.caches.unplannable.clear()  # Without its end, it may be awaited.
     if state.rules.budget_commitments and state.has_budgets and not state.is_uncharged(row):
         # An allocation extended beyond one period can commit less of the current one.
@@ -481,7 +506,7 @@ def after_event(state: State) -> None:
     """Retry the requests behind planned starts if a kind has become contested, or no longer is."""
     shares = state.caches.shares
     if shares.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     if shares.has_contest_changed:
         shares.has_contest_changed = False
         on_reordered(state)

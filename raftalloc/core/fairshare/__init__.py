@@ -5,4 +5,5 @@ usage, and `contested` selects the usage that both count. `nominal` ranks reques
 do, and `agents` after. `entitlement` computes each quota's max-min fair amount.
 
 `nominal` compares requests with quotas through `short_kinds`, or through `rules5` under that version.
+`counting` chooses between `contested` and its predecessor, `rules4`.
 """

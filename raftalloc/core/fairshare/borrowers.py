@@ -20,7 +20,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare import contested
+from raftalloc.core.fairshare import counting
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
 from raftalloc.core.quota.model_usage import charged_by_plan, unreserved_columns
@@ -131,10 +131,10 @@ class BorrowingOverlay:
         state = self._state
         row, is_direct = position
         user = ~row if is_direct else row
-        over = [each for each in over if contested.counts_kind(state, user, each[0])]
+        over = [each for each in over if counting.of(state).counts_kind(state, user, each[0])]
         if is_direct or not state.pools.by_tenant:
             return over
-        in_pools = contested.pool_usage(state, row)
+        in_pools = counting.of(state).pool_usage(state, row)
         nominal = state.quotas.lending.quota[row]
         left = (
             (kind, amount - max(0, in_pools.item(kind) - nominal.item(kind)))

@@ -9,7 +9,7 @@ Four things do not count:
 
 The first makes a share depend on other quotas. `refresh` notices when that changes any share.
 
-Without the rule `contested_shares`, `refresh` takes every kind as contested, and no pool has an owner.
+Call this module through `counting`, since older rules count differently.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import rules5
 from raftalloc.core.fairshare.hierarchy import historical_usage, is_group, ranking_path, top_rows
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quantities import GPU_COLUMN, KINDS_MAX
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.state.quotas.shares import DedicatedPools, ShareCache, SoleUsers
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.quotas.usage_history import Amounts
 from raftalloc.core.state.root import State
 
-_ALL_CONTESTED: SoleUsers = dict.fromkeys(range(KINDS_MAX), ())
+DEPENDS_ON_OTHERS = True
+"""Whether the usage of one quota can change the share of an unrelated one."""
 
 
 def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
@@ -39,8 +40,6 @@ def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
 
     With `~row`, the usage is that charged directly to a group, which has no pool or nominal of its own.
     """
-    if not state.rules.contested_shares:
-        return usage
     by_kind = sole_users(state)
     # Most kinds have no sole user.
     kinds = (kind for kind in usage if by_kind.get(kind) == () or counts_kind(state, row, kind))
@@ -97,10 +96,6 @@ def sole_users(state: State) -> SoleUsers:
 def refresh(state: State) -> None:
     """Find the sole users again, and drop the cached shares if they differ."""
     cache = state.caches.shares
-    if not state.rules.contested_shares:
-        cache.sole_users = _ALL_CONTESTED
-        cache.is_contest_stale = False
-        return
     found = _find_sole_users(state)
     history = _uncontested_history(state, found)
     if history != cache.uncontested_history or changes_shares(state, cache.sole_users, found):
@@ -245,8 +240,7 @@ def dedicated_pools(state: State) -> DedicatedPools:
     cache = state.caches.shares
     if cache.pools is None:
         cache.pools = DedicatedPools()
-        pools = state.pools.by_name if state.rules.contested_shares else {}
-        for pool in work.counted(pools.values(), 5):
+        for pool in work.counted(state.pools.by_name.values(), 5):
             paths = [_positions(state, state.quotas.row(name)) for name in pool.dedicated_to]
             common = (
                 row for path in paths[:1] for row in path if all(row in each for each in paths)

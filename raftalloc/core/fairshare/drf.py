@@ -35,7 +35,7 @@ from functools import cmp_to_key
 from itertools import accumulate, count, filterfalse
 
 from raftalloc.core import work
-from raftalloc.core.fairshare import contested, fair_tree, nominal
+from raftalloc.core.fairshare import counting, fair_tree, nominal
 from raftalloc.core.fairshare.hierarchy import (
     blended_unit,
     blended_usage,
@@ -72,7 +72,7 @@ def quota_share(state: State, agent_type: str) -> Share:
     if row < 0:
         return ZERO_SHARE
     if state.caches.shares.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     cached = state.caches.shares.by_row.get(row)
     if cached is None:
         held = _counted_usage(state, row, blended_usage(state, row))
@@ -84,7 +84,7 @@ def quota_share(state: State, agent_type: str) -> Share:
 
 
 def _counted_usage(state: State, row: int, usage: dict[int, int]) -> dict[int, int]:
-    return contested.counted_usage(state, row, usage, blended_unit(state))
+    return counting.of(state).counted_usage(state, row, usage, blended_unit(state))
 
 
 def display_share(state: State, agent_type: str) -> Share:
@@ -99,7 +99,7 @@ def share_levels(state: State, requester: Requester) -> SharePath:
     name, kind = requester
     row = state.quotas.row(name)
     if state.caches.shares.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     if state.queue.uses_fair_tree():
         return fair_tree.share_levels(state, row)
     if row < 0:
@@ -264,7 +264,7 @@ def share_keys(state: State, agent_types: Sequence[str]) -> list[int]:
     """Scale each `quota_share` to an integer of the same order and ties, which compares much faster."""
     cache = state.caches.shares
     if cache.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     keys = cache.keys
     rows = state.quotas.rows_of(agent_types)
     work.spend(5 + len(rows) // 2)

@@ -22,7 +22,7 @@ from functools import cmp_to_key
 from itertools import pairwise
 from typing import Final
 
-from raftalloc.core.fairshare import contested
+from raftalloc.core.fairshare import counting
 from raftalloc.core.fairshare.hierarchy import (
     dominant_share,
     historical_usage,
@@ -53,7 +53,7 @@ Member = tuple[int, int]
 def share_levels(state: State, row: int) -> SharePath:
     """Return U / S at each level down to an agent type. `row` is -1 for an unknown type."""
     if state.caches.shares.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     levels = tuple(_level(state, member) for member in _path_from_root(state, row)) or (ZERO_SHARE,)
     return levels + _best_member_levels(state, _tied_groups(state, levels))
 
@@ -167,11 +167,11 @@ def _direct_amounts(state: State, row: int) -> tuple[Amounts, int]:
 def _counted_usage(state: State, row: int) -> Share:
     """Return the dominant contested usage of a subtree, or with `~row` of a quota itself, cached."""
     if state.caches.shares.is_contest_stale:
-        contested.refresh(state)
+        counting.of(state).refresh(state)
     cached = state.caches.shares.counted.get(row)
     if cached is None:
         amounts, scale = historical_usage(state, row) if row >= 0 else _direct_amounts(state, ~row)
-        counted = contested.counted_usage(state, row, amounts, scale)
+        counted = counting.of(state).counted_usage(state, row, amounts, scale)
         cached = state.caches.shares.counted[row] = dominant_share(
             state, counted, WEIGHT_ONE, scale
         )

@@ -19,7 +19,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare import contested, drf, nominal
+from raftalloc.core.fairshare import contested, counting, drf, nominal
 from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
@@ -207,7 +207,7 @@ class OrderBounds:
     @cached_property
     def shifts_other_shares(self) -> bool:
         """Whether the run may change the share of a quota whose usage it does not change."""
-        if not self._state.rules.contested_shares:
+        if not counting.of(self._state).DEPENDS_ON_OTHERS:
             return False
         if self._may_overflow or self._releases_in_foreign_pool:
             return True

@@ -108,6 +108,8 @@ class Caches:
         weights_version: The fleet version for which the `best_fit` weights were checked, or -1 to force
             a check. Any other fleet version causes one too.
         dequeued_ms: When a request last left the queue. It only helps to choose between the fast and slow paths.
+        named_types: The result of `references.named_types`, which no decision reads. Dropped when a pool,
+            a rate limit, a template or a shared reservation is defined or removed.
     """
 
     demands: dict[Hashable, object] = field(default_factory=dict)
@@ -124,3 +126,4 @@ class Caches:
     backfill_key: tuple[object, ...] | None = None
     weights_version: int = 0
     dequeued_ms: int = 0
+    named_types: dict[str, None] | None = None

@@ -10,7 +10,7 @@ minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
@@ -24,6 +24,7 @@ from raftalloc.core.scheduler.feasibility import (
     Blocked,
     try_start,
 )
+from raftalloc.core.scheduler.order.rules4 import ClaimsByArrival
 from raftalloc.core.scheduler.reservations import imposed_end
 from raftalloc.core.state.queue.buckets import UNKNOWN, QueueBucket
 from raftalloc.core.state.root import State
@@ -59,12 +60,25 @@ class _Cursor:
     shortest_by_access: dict[tuple[int, ...], int] = field(default_factory=dict)
 
 
+class _ClaimsByTurn:
+    """Keeps a request that gets ahead of a preemptor, by its turn or a new priority, from hiding it."""
+
+    def may_precede(self, state: State, _head: Queued) -> Collection[int]:
+        """Return the requests whose claims may come due while a bucket's head is blocked."""
+        return state.planned_starts.claims
+
+    def never_skipped(self, state: State) -> Collection[int]:
+        """Return the requests that a cursor tries whatever their durations."""
+        return state.planned_starts.claims
+
+
 class BucketCursors:
     """Tracks the request to try next in each bucket during one scheduling pass."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._cursors: dict[int, _Cursor] = {}
+        self._claims = _ClaimsByTurn() if state.rules.contested_shares else ClaimsByArrival()
 
     def current(self, bucket: QueueBucket) -> int:
         """Return the ID of the bucket's next request to try."""
@@ -125,13 +139,11 @@ class BucketCursors:
         duration_matters = state.reservations.any_upcoming() or state.has_plans or state.has_budgets
         if len(bucket.requests) == 1 or not duration_matters:
             return blocker
-        claims = state.planned_starts.claims
+        claims = self._claims.may_precede(state, queued)
         claimants = (
             each for each in claims if each in bucket.requests and each != queued.request_id
         )
-        # Without turns, the head's own claim is the first to come due.
-        may_be_later = state.rules.contested_shares or queued.request_id not in claims
-        if may_be_later and any(map(state.has_firm_claim, claimants)):
+        if any(map(state.has_firm_claim, claimants)):
             # Another request here has a claim on what its victims free. It may use that capacity, but
             # the probe may not, so the probe would prove nothing.
             return None
@@ -162,8 +174,7 @@ class BucketCursors:
         """Move to the next request that may fit, or return a blocker at the end of the bucket."""
         state = self._state
         requests = state.queue.requests
-        # A request that gets ahead of a preemptor, by its turn or a new priority, must not hide it.
-        claims = state.planned_starts.claims if state.rules.contested_shares else ()
+        claims = self._claims.never_skipped(state)
         for request_id in cursor.remaining:
             queued = requests[request_id].queued
             # A request without a duration may fit too, by running only until a reservation.

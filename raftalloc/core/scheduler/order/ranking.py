@@ -44,7 +44,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare import agents, contested, drf, nominal
+from raftalloc.core.fairshare import agents, counting, drf, nominal
 from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import CRITICAL, FIFO, NO_BACKFILL
 from raftalloc.core.model.events import Queued
@@ -521,7 +521,7 @@ class QueueRank:
         if nominal.ranks_by_nominal(state):
             self._nominal_ranks = nominal.slot_ranks(state, queued if is_new else None)
         if is_new and state.queue.uses_shares():
-            state = contested.assuming_request(state, queued)
+            state = counting.of(state).assuming_request(state, queued)
         self._state = state
         self._queued = queued
         self._turns: dict[tuple[int, bool], AgentTurn] = {}
