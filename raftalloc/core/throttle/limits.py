@@ -21,6 +21,7 @@ from raftalloc.core.model.throttle import (
     describe_limit,
 )
 from raftalloc.core.model.throttle_events import RateLimitDeleted, RateLimitSet
+from raftalloc.core.quota.agent_types import is_known_type
 from raftalloc.core.state.root import State
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.circuits import circuits_within
@@ -33,7 +34,7 @@ def set_limit(state: State, command: SetRateLimit) -> Decision:
     quota = scope.removeprefix(QUOTA_PREFIX)
     # A scope without rates has no limit, though a deleted one may still have state.
     is_new = not state.throttle.provider(name).spec(scope).rates
-    if is_new and scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:
+    if is_new and scope.startswith(QUOTA_PREFIX) and not is_known_type(state, quota):
         return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     if is_new and state.throttle.limit_count >= LIMITS_MAX:
         return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))

@@ -27,6 +27,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.core.state.quotas.references import named_types
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -75,14 +76,14 @@ class RequestCache:
         """Hashes of recent requests that are not cached."""
         self._within: tuple[str, ...] = ()
         self._state: State | None = None
-        self._versions = (0, 0)
+        self._versions: tuple[object, ...] = ()
 
     def at(self, state: State, within: tuple[str, ...] = ()) -> RequestCache:
         """Select the state and the caller's quotas for the next conversions, and return the cache.
 
         `within` names the quota subtrees to which the caller is confined. Empty means all quotas.
         """
-        versions = state.rules_version, state.quotas.version
+        versions = state.rules_version, state.quotas.version, named_types(state)
         if versions != self._versions:
             self._commands.clear()
             self._lists.clear()

@@ -18,7 +18,7 @@ from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.query.explain_overtaking import overtaking_blockers
 from raftalloc.core.query.holders import Shortage
-from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.core.quota.agent_types import match_agent_type, merged_type
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
@@ -525,4 +525,12 @@ def _find_matches(
             limit=limit,
             view=view,
         )
+    may_be_agent = agent_type and agent_id in ("", agent_type) and not (len(live) or waiting)
+    if may_be_agent and (merged := merged_type(state, agent_type)):
+        # Before rules 6, a generated ID was also the agent's type.
+        by_agent = allocator_pb2.ListRequest()
+        by_agent.CopyFrom(request)
+        by_agent.agent_id = agent_type
+        by_agent.agent_type = merged
+        return _find_matches(state, by_agent, limit, view)
     return live, waiting

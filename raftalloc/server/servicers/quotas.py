@@ -15,6 +15,7 @@ from raftalloc.core.query import agent_usage, views
 from raftalloc.core.quota.agent_types import merged_type
 from raftalloc.core.quota.spending import qualify_workflow
 from raftalloc.core.state.quotas.tree import ROOT
+from raftalloc.core.state.root import State
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas
 from raftalloc.server.status import rejection_to_error
@@ -68,7 +69,7 @@ class QuotasServicer:
     ) -> quotas_pb2.GetQuotaUsageResponse:
         name = validation.required_name("agent_type", request.agent_type)
         state = self._engine.state
-        quota = views.quota(state, name) or views.quota(state, merged_type(state, name))
+        quota = views.quota(state, _charged_quota(state, name))
         if quota is None or not call.scope.covers(state, quota.name):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
         usage = quotas.usage_to_proto(quota)
@@ -177,3 +178,15 @@ def _is_expensive(state: State, request: quotas_pb2.ListQuotasRequest) -> bool:
         return True
     needs_full_tree = request.with_entitlements or request.under in ("", ROOT)
     return needs_full_tree and state.quotas.count() > INLINE_QUOTAS_MAX
+
+
+def _charged_quota(state: State, name: str) -> str:
+    """Return the quota that has the usage of a type, or of an agent with a generated ID."""
+    merged = merged_type(state, name)
+    row = state.quotas.row(name)
+    if not merged or row < 0:
+        return merged or name
+    # The agent's own quota may be left from before rules 6.
+    is_unused = not state.quotas.used[row].any()
+    has_moved = is_unused and len(views.live_rows(state, agent_id=name, agent_type=merged, limit=1))
+    return merged if has_moved else name

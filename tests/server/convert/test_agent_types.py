@@ -2,16 +2,21 @@
 
 import pytest
 
+from raftalloc import SyncResourceManager
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, reservations_pb2
 from raftalloc.client.stubs.quotas import prepare_update
 from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.records import DONE
 from raftalloc.core.model.rules import RULES_5, RULES_6
+from raftalloc.core.model.throttle import DeleteRateLimit, LimitSpec, SetRateLimit
 from raftalloc.core.quota.agent_types import other_matches
 from raftalloc.errors import Rejected
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.reservations import match_quota
-from tests.core.support.commands import quota
-from tests.core.support.harness import Harness
+from tests.core.support.commands import node, quota, reserve
+from tests.core.support.harness import HOUR, Harness
+from tests.core.throttle.harness import rate
 from tests.server.auth.support import apply, run, two_tenants
 
 POD = "policy-analyzer-7d9f8b6c5-x2k4p"
@@ -36,6 +41,16 @@ ENDINGS = {
     "host and process": "-ip-10-0-1-23-48213",
     "date": "-2026-03-01",
     "time": "-20260301T101500Z",
+}
+SETTINGS = {
+    "pool": SetPool("p", dedicated_to=("gpt-4",)),
+    "rate limit": SetRateLimit("llm", "quota:gpt-4", LimitSpec((rate(1),))),
+    "open window": reserve(cpu=1, start_ms=0, duration_ms=HOUR, shared_with=("gpt-4",)),
+    "later window": reserve(cpu=1, start_ms=HOUR, duration_ms=HOUR, shared_with=("gpt-4",)),
+    "trigger": reserve(
+        cpu=1, start_ms=0, duration_ms=HOUR, trigger="t", wait_ms=HOUR, shared_with=("gpt-4",)
+    ),
+    "named reservation": reserve("gpt-4", cpu=1, start_ms=HOUR, duration_ms=HOUR, name="nightly"),
 }
 
 
@@ -132,3 +147,64 @@ def test_pods_share_their_types_limit_and_can_look_up_its_usage():
         assert not new_quota.limits
 
     run(scenario)
+
+
+@pytest.fixture
+def used_by_gpt_4():
+    harness = Harness(node("n", cpu=64_000))
+    harness.submit(convert(harness.state, "gpt-4"))
+    return harness
+
+
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_type_that_a_setting_names_is_kept(used_by_gpt_4, setting):
+    cache = RequestCache(BEST_FIT)
+
+    def type_of(agent_id):
+        return cache.at(used_by_gpt_4.state).parse_command(request(agent_id)).agent_type
+
+    assert [type_of("gpt-4"), type_of("gpt-4")] == ["gpt", "gpt"]  # The second is cached.
+    assert used_by_gpt_4.submit(SETTINGS[setting]).status == DONE
+    assert type_of("gpt-4") == "gpt-4"
+    assert type_of("gpt-4-7d9f8b6c5-x2k4p") == "gpt-4"
+    assert type_of("gpt-5") == "gpt"
+
+
+def test_type_merges_again_once_its_setting_is_deleted(used_by_gpt_4):
+    used_by_gpt_4.submit(SETTINGS["rate limit"])
+    assert convert(used_by_gpt_4.state, "gpt-4").agent_type == "gpt-4"
+    used_by_gpt_4.submit(DeleteRateLimit("llm", "quota:gpt-4"))
+    assert convert(used_by_gpt_4.state, "gpt-4").agent_type == "gpt"
+
+
+@pytest.mark.parametrize("agent_id", ["gpt-4", "gpt-4-0"])
+def test_tenant_does_not_get_a_type_that_anothers_pool_names(agent_id):
+    state = Harness(quota("risk"), SETTINGS["pool"]).state
+    assert convert(state, agent_id, within=("risk",)).agent_type == "risk"
+
+
+def test_retry_of_a_standing_reservation_is_recognized_after_a_new_quota():
+    standing = reservations_pb2.ReserveRequest(
+        agent_id=POD, workflow_id="w", resources={"cpu": 1}, standing=True
+    )
+    first = match_quota(state_with(), standing, ())
+    state = state_with("policy")
+    assert first in other_matches(state, match_quota(state, standing, ()))
+
+
+def test_former_type_still_finds_an_agents_work(tmp_path):
+    with SyncResourceManager(data_dir=tmp_path) as manager:
+        manager.register_node("n", {"cpu": 8})
+        # This leaves an implicit quota behind, as rules 5 did.
+        manager.acquire(cpu=1, agent_id="gpt-4", agent_type="gpt-4").release()
+
+        async def look_up():
+            client = manager.asynchronous.client
+            listed = await client.allocator.list(allocator_pb2.ListRequest(agent_type="gpt-4"))
+            lookup = quotas_pb2.GetQuotaUsageRequest(agent_type="gpt-4")
+            return listed.allocations, (await client.quotas.get_quota_usage(lookup)).quota
+
+        with manager.acquire(cpu=1, agent_id="gpt-4"), manager.acquire(cpu=1, agent_id="gpt-5"):
+            allocations, usage = manager.run(look_up())
+    assert [each.agent_id for each in allocations] == ["gpt-4"]
+    assert usage.allocations_count == 2

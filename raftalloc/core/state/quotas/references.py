@@ -1,6 +1,6 @@
 """Find the records that refer to quotas by name.
 
-Each function maps a name to a description of one such record, for use in error messages.
+Each `find_` function maps a name to a description of one such record, for use in error messages.
 """
 
 from __future__ import annotations
@@ -52,3 +52,25 @@ def find_references(state: State) -> dict[str, str]:
                 references[scope.removeprefix(QUOTA_PREFIX)] = "a rate limit"
     references |= dict.fromkeys(state.pools.by_tenant, "a dedicated pool")
     return references | find_bindings(state)
+
+
+def named_types(state: State) -> dict[str, None]:
+    """Return the agent types that a pool, a rate limit, or a shared or named reservation is for.
+
+    This never pauses, so that no event can outdate the result before it is cached.
+    """
+    if state.caches.named_types is None:
+        reservations = state.reservations
+        names = [*state.pools.by_tenant, *reservations.shared, *reservations.shared_later]
+        for template in state.templates.by_id.values():
+            names += template.event.shared_with
+        for by_quota in state.templates.by_name.values():
+            names += by_quota
+        names += (
+            scope.removeprefix(QUOTA_PREFIX)
+            for provider in state.throttle.providers.values()
+            for scope in provider.limits
+            if scope.startswith(QUOTA_PREFIX) and provider.spec(scope).rates
+        )
+        state.caches.named_types = dict.fromkeys(names)
+    return state.caches.named_types
