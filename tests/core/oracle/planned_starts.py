@@ -9,6 +9,7 @@ from raftalloc.core.model.events import Promised, Queued, Unpromised
 from tests.core.oracle import admission
 from tests.core.oracle.reference import (
     PROVIDER_BASES,
+    Live,
     Request,
     World,
     planned_amounts,
@@ -112,6 +113,15 @@ def _depends_only_on_capacity(world: World, queued: Queued) -> bool:
     )
 
 
+def _has_ignored_end(world: World, live: Live) -> bool:
+    """Return whether an end is imposed, or is that of the window which a draw on another node named."""
+    saved = live.grant.wish
+    closes = [each.made.end_ms for each in world.reservations.values() if each.open]
+    return live.has_imposed_end or bool(
+        saved.window_id and not saved.end_ms and live.ends_ms in closes
+    )
+
+
 def earliest_start(world: World, queued: Queued, turn: Queued | None = None) -> int | None:
     """Try every known end time, around reservations and the plans ahead. An imposed end is not known."""
     plans = [
@@ -119,7 +129,7 @@ def earliest_start(world: World, queued: Queued, turn: Queued | None = None) -> 
         for plan in admission.plans_ahead(world, turn or queued)
     ]
     running = {
-        number: replace(live, ends_ms=0) if live.has_imposed_end else live
+        number: replace(live, ends_ms=0) if _has_ignored_end(world, live) else live
         for number, live in world.live.items()
     }
     world = world.variant(respected=plans, live=running)
@@ -149,7 +159,7 @@ def is_feasible(world: World, plan: Promised) -> bool:
     timed = {
         number: live
         for number, live in world.live.items()
-        if live.grant.reservation_id or (live.ends_ms and not live.has_imposed_end)
+        if live.grant.reservation_id or (live.ends_ms and not _has_ignored_end(world, live))
     }
     released = world.variant(live=timed)
     for at_ms in _critical_times(world, max(plan.start_ms, world.now_ms), plan.end_ms):

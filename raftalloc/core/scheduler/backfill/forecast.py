@@ -97,6 +97,7 @@ class IntervalCapacity:
         self._forecast = forecast
         self._ahead = ahead
         self._awaited = awaited
+        self.awaited_draws = awaited[:0]
         self._awaited_totals: tuple[Column, Column] | None = None
         self._ignored_returns: timeline.Changes | None = None
         if len(draws := open_ended.open_ended_draws(forecast.state)):
@@ -117,6 +118,7 @@ class IntervalCapacity:
         """Total the awaited allocations. Those among `draws` free only their unreserved capacity."""
         state = self._forecast.state
         is_awaited = np.isin(draws, awaited)
+        self.awaited_draws = draws[is_awaited]
         self._awaited = awaited[~np.isin(awaited, draws)]
         if len(awaited):
             self._awaited_totals = _total_resources(state, self._awaited)

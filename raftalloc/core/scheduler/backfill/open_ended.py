@@ -3,7 +3,7 @@
 Work without a duration is usually released long before the end that a window gives it. A plan that counted
 on that end would start days from now, and keep nothing today. With the rule `open_ended_plans`:
 
-- No plan counts on an imposed end.
+- No plan counts on an imposed end, or on that of a named draw without a duration that runs on another node.
 - A hold can await such work, and the unreserved kinds of any draw without a duration.
 
 Reservations still count on imposed ends, which exist to make way for them.
@@ -23,8 +23,30 @@ from raftalloc.core.state.root import State
 
 def has_ignored_end(state: State, rows: Column | slice) -> Mask:
     """Select the allocation rows that have an end on which no plan counts."""
-    is_imposed: Mask = state.allocations.table.columns["end_imposed"][rows] != 0
-    return is_imposed & state.rules.open_ended_plans
+    is_ignored: Mask = state.allocations.table.columns["end_imposed"][rows] != 0
+    if state.reservations.by_id:
+        is_ignored |= _is_open_ended_fallback(state, rows)
+    return is_ignored & state.rules.open_ended_plans
+
+
+def _is_open_ended_fallback(state: State, rows: Column | slice) -> Mask:
+    """Select the named draws on other nodes whose end comes only from their window."""
+    columns = state.allocations.table.columns
+    saved_ids = columns["wish"][rows]
+    selected: Mask = saved_ids != 0
+    if not selected.any():
+        return selected
+    ends = columns["ends_ms"][rows]
+    groups = work.counted(state.reservations.groups.values(), 1)
+    selected &= np.isin(ends, [group.first.until_ms for group in groups if group.first.open])
+    selected &= (columns["id"][rows] > 0) & (columns["reservation_id"][rows] == 0)
+    following = []
+    for saved_id in work.counted(np.unique(saved_ids[selected]).tolist(), 5):
+        saved = decode_saved_request(state.strings.text(saved_id))
+        if saved.window_id and not saved.end_ms:
+            following.append(saved_id)
+    selected &= np.isin(saved_ids, following)
+    return selected
 
 
 def lacks_duration(state: State, rows: Column) -> Mask:
@@ -47,7 +69,10 @@ def may_exist(state: State) -> bool:
     """Return False if `rows_since` is certainly empty."""
     allocations = state.allocations
     has_windows = bool(allocations.imposed or allocations.by_reservation)
-    return has_windows or allocations.timed_count < state.live_count()
+    if has_windows or allocations.timed_count < state.live_count():
+        return True
+    rows = slice(allocations.table.high_water)
+    return bool(state.reservations.by_id and has_ignored_end(state, rows).any())
 
 
 def rows_since(state: State, since_ms: int, request_id: int) -> Column:

@@ -20,6 +20,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
@@ -42,10 +43,14 @@ class QuotaForecast:
     quota, a `column` is a resource kind or `_COUNT`, and a `chain` is the quotas from a leaf to the root.
     """
 
-    def __init__(self, state: State, at_ms: int, ended: Column = _NO_ROWS) -> None:
+    def __init__(
+        self, state: State, at_ms: int, ended: Column = _NO_ROWS, awaited_draws: Column = _NO_ROWS
+    ) -> None:
+        """`awaited_draws` are gone too, but return their reserved kinds to a window that is still open."""
         self._state = state
         self._at_ms = max(at_ms, state.now_ms)
         self._ended = ended
+        self._awaited_draws = awaited_draws
         self._released: dict[tuple[int, Agent | None], dict[int, int]] = {}
 
     def allows(self, charge: Charge, others: Sequence[Charge]) -> bool:
@@ -148,6 +153,8 @@ class QuotaForecast:
         rows = self._ended
         if rows is _NO_ROWS:
             return {}
+        if len(self._awaited_draws):
+            rows = np.union1d(rows, self._draws_returning(column))
         work.spend(50 + len(rows) // 10)
         columns = state.allocations.table.columns
         rows = rows[columns["replaces"][rows] == 0]  # A migration is charged to the original.
@@ -172,6 +179,18 @@ class QuotaForecast:
                     amount += undrawn_models(state, reservation).get(column, 0)
                     totals[state.quotas.row(reservation.event.agent_type)] += amount
         return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
+
+    def _draws_returning(self, column: int) -> Column:
+        """Return the awaited draws whose reservations do not keep a column charged."""
+        state = self._state
+        if column == _COUNT:
+            return self._awaited_draws
+        kind = requested_kind(state.kinds.names[column])
+        ids = state.allocations.table.columns["reservation_id"][self._awaited_draws]
+        by_id = state.reservations.by_id
+        lacking = [each for each in np.unique(ids).tolist() if kind not in by_id[each].remaining]
+        draws: Column = self._awaited_draws[np.isin(ids, lacking)]
+        return draws
 
 
 def _total(charge: Charge, column: int) -> int:

@@ -541,8 +541,9 @@ class _Search:
         state = self._state
         charge = build_charge(option, demand, members or required_members(state, option), end_ms)
         starts = (max(start_ms, plan.event.start_ms) for plan in plans)
+        draws = self._capacity.awaited_draws
         return all(
-            QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms)).allows(
+            QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms), draws).allows(
                 charge, active_charges(state, plans, at_ms)
             )
             for at_ms in dict.fromkeys((start_ms, *starts))

@@ -66,6 +66,25 @@ def test_draws_from_a_long_window_do_not_starve_a_request_for_their_unreserved_k
     assert waits_beside_backlog(booking, gpu=1000, **naming) == waits_beside_backlog(gpu=1000)
 
 
+@pytest.mark.parametrize("naming", [{}, {"reservation_id": 1}])
+def test_draws_from_a_long_window_do_not_starve_a_request_for_their_quota(naming):
+    setup = node("m", cpu=64), quota("a", cpu=8)
+    booking = reserve(gpu=8000, start_ms=0, duration_ms=5 * DAY, shared_with=("a",))
+    without = waits_beside_backlog(*setup, gpu=1000)
+    assert len(without) == 2
+    assert waits_beside_backlog(*setup, booking, gpu=1000, **naming) == without
+
+
+def test_named_draws_on_another_node_do_not_starve_a_request():
+    setup = (
+        node("coreless", ("B",) * 8, memory=1),
+        reserve(gpu=8000, memory=1, start_ms=0, duration_ms=5 * DAY),
+    )
+    assert waits_beside_backlog(*setup, gpu=1000, reservation_id=1) == waits_beside_backlog(
+        gpu=1000
+    )
+
+
 @pytest.mark.parametrize("preemption", [NO_PREEMPTION, LOWER_PRIORITY])
 def test_plan_avoids_tonights_reservation_despite_a_providers_distant_window(preemption):
     harness = Harness(node("n", cpu=8), provider("db", db_connections=10))
