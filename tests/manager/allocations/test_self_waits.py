@@ -96,13 +96,44 @@ class TestProgramsThatHeldOnlyForTheCall:
 
         assert run(scenario()) == ["text"]
 
-    def test_caller_starts_two_tasks(self, run, requires):
-        start = requires(lambda value: asyncio.create_task(asyncio.sleep(0, value)))
+    def test_caller_starts_two_tasks(self, run, manager, requires):
+        """Both cannot hold: the second call blocks the loop on which the first task has yet to run."""
+        started = []
+        holders_by_call = []
+
+        async def work(value):
+            started.append(value)
+            return value
+
+        @requires
+        def start(value):
+            holders_by_call.append([each.id for each in holders(manager)])
+            return asyncio.create_task(work(value))
 
         async def scenario():
-            return await asyncio.gather(start(1), start(2))
+            tasks = start(1), start(2)
+            assert not started
+            return await asyncio.gather(*tasks)
 
         assert run(scenario()) == [1, 2]
+        (first,), (second,) = holders_by_call
+        assert first != second
+
+    def test_tasks_of_a_decorated_coroutine_run_one_at_a_time(self, run, manager, waiting):
+        steps = []
+
+        @waiting
+        async def work():
+            steps.append("start")
+            if len(steps) == 1:
+                await asyncio.to_thread(manager.run, until_pending(manager.asynchronous, AGENT))
+            steps.append("end")
+
+        async def scenario():
+            await asyncio.gather(work(), work())
+
+        run(scenario())
+        assert steps == ["start", "end"] * 2
 
     @pytest.mark.usefixtures("short_stalls")
     def test_caller_completes_its_own_futures(self, requires):
