@@ -430,6 +430,11 @@ EVENTS: tuple[Event, ...] = (
     ),
     events.Promised(7, 1_800_000_000_000, 0, False, 1, (("cpu", 1),), ("n1",), ("n1",), (), reservation_id=9),
     throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000, "large"),
+    events.Promised(
+        7, 1_800_000_000_000, 0, False, 1, (("api_quota", 1),), ("",), ("llm",), (),
+        spare_kinds=("api_quota",), is_near=True,
+    ),
+    events.Detached(7, 5, "agent_7", "audit", "n1", is_ending=True),
 )  # fmt: skip
 
 
