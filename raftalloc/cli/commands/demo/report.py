@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.cli.commands.demo.scheduling import Scheduling
 from raftalloc.cli.commands.demo.stats import quantile
 
 if TYPE_CHECKING:
@@ -12,7 +13,6 @@ if TYPE_CHECKING:
 
     from raftalloc.cli.commands.demo.collect import ReplicaDigests
     from raftalloc.cli.commands.demo.log import Violation
-    from raftalloc.cli.commands.demo.scheduling import Scheduling
     from raftalloc.cli.commands.demo.stats import AgentStats
     from raftalloc.cli.output import JsonValue
 
