@@ -70,7 +70,8 @@ def _binding_part(world: World, source: Source, plan: events.Promised) -> events
     interval_ms = world.queue.ageing_ms or events.QueueSet().ageing_ms
     is_brief = source.duration_ms <= interval_ms * (4 if plan.expires_ms else 1)
     may_be_awaited = any(
-        live.grant.agent_id == source.agent_id and set(live.grant.suppliers) & set(plan.suppliers)
+        live.grant.agent_id == source.agent_id
+        and set(live.grant.suppliers) & {*plan.suppliers, *plan.standby_nodes}
         for live in world.live.values()
     )
     if not (may_be_awaited or (is_brief and not plan.is_near)):

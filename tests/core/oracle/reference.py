@@ -639,6 +639,8 @@ def planned_amounts(plan: events.Promised) -> list[tuple[str, str, int]]:
     totals = Counter()
     for row, (kind, amount) in zip(plan.suppliers, cycle(plan.demand)):
         totals[row, kind] += amount
+    for standby in plan.standby_nodes:
+        totals.update({(standby, k): n for (row, k), n in totals.items() if row == plan.nodes[0]})
     return [(row, kind, amount) for (row, kind), amount in totals.items()]
 
 

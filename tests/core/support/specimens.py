@@ -432,7 +432,7 @@ EVENTS: tuple[Event, ...] = (
     throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000, "large"),
     events.Promised(
         7, 1_800_000_000_000, 0, False, 1, (("api_quota", 1),), ("",), ("llm",), (),
-        spare_kinds=("api_quota",), is_near=True,
+        spare_kinds=("api_quota",), is_near=True, standby_nodes=("n3",), standby_since_ms=(7,),
     ),
     events.Detached(7, 5, "agent_7", "audit", "n1", is_ending=True),
 )  # fmt: skip

@@ -213,6 +213,8 @@ class Promised:
         reservation_id: The reservation that will supply the request's other kinds, or 0.
         spare_kinds: Provider kinds that the request is not short of. Work without a duration may still use them.
         is_near: Whether the start is so near that only the agents which it awaits may use `spare_kinds`.
+        standby_nodes: Further nodes on which a hold keeps as much as on its first, since other work refills its own.
+        standby_since_ms: When each of those was added.
     """
 
     request_id: int
@@ -230,6 +232,8 @@ class Promised:
     reservation_id: int = 0
     spare_kinds: tuple[str, ...] = ()
     is_near: bool = False
+    standby_nodes: tuple[str, ...] = ()
+    standby_since_ms: tuple[int, ...] = ()
 
     def total(self) -> Vector:
         """Return the demand of all planned members."""

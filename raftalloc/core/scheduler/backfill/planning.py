@@ -14,6 +14,7 @@ only if its duration is at most an hour.
 - Plans rely on known end times. A request that must wait for allocations without one may get a hold
   (`start_search`). An overdue request is protected at any depth (`order.overdue`).
 - A provider that the request is not short of stays in use until the start is near (`spare_kinds`).
+- An overdue hold whose nodes are refilled by possible preemptors gets further nodes (`standby`).
 - Short work passes a hold until only known end times stand in the way of its request.
 - An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
 - A request that needs a throttled node gets no plan until it is overdue, because the node's future
@@ -46,6 +47,7 @@ from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.backfill.spare_kinds import mark_spare_kinds, tighten_plans
+from raftalloc.core.scheduler.backfill.standby import refilled_owners, widen_holds
 from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start, known_start
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
@@ -111,6 +113,8 @@ class Planner:
             changes += _convert_holds(self._forecast, turn_owner, end_ms, new_starts)
         if new_starts or state.planned_starts.with_spare_kinds:
             changes += tighten_plans(state, queued, new_starts)
+        if not (changes or new_starts):  # After a change, the caller comes back.
+            changes += widen_holds(state, queued)
         if not (changes or is_short):
             return self._events
         # A plan that was made and then changed in this call keeps only its last event.
@@ -252,6 +256,7 @@ def unplanned_heads(
     `slots_within` lists the buckets that a scan to some depth may reach.
     """
     yield from ((head, None) for head in overdue.unplanned(state))
+    yield from ((owner, None) for owner in refilled_owners(state))
     depth = state.queue.backfill_depth()
     buckets = state.queue.buckets
     if not depth or not _can_plan(state):

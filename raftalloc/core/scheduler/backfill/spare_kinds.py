@@ -114,7 +114,7 @@ def _is_near(state: State, plan: PlannedStart) -> bool:
     # A hold's start is only hoped for.
     for supplier, amounts in without_spare_kinds(plan).amounts.items():
         row = state.fleet.row(supplier)
-        if amounts and row >= 0:
+        if amounts and row >= 0 and supplier not in plan.event.standby_nodes:
             free, _ = timeline.project_row(state, row, horizon_ms)
             if any(free[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
                 return False

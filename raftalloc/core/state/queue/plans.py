@@ -230,5 +230,7 @@ def _build(kind: PlanKind, event: Promised) -> PlannedStart:
             for device, units in islice(planned_devices, devices_per_member):
                 on_node = devices.setdefault(node_id, {})
                 on_node[int(device)] = on_node.get(int(device), 0) + units
+    for node_id in event.standby_nodes:
+        amounts[node_id] = dict(amounts[event.nodes[0]])
     amounts.pop(UNPLACED, None)  # The placeholder for "no node yet" has no capacity to keep.
     return PlannedStart(kind, event, amounts, devices)
