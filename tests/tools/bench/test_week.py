@@ -24,6 +24,7 @@ def test_ledger_measures_a_schedule_that_wastes_time():
     ledger.record(40, [Ended(first.allocation_id, "PREEMPTED", "a", "0", "n")])
     ledger.record(45, [replace(first, workflow_id="1")])
     assert ledger.attempts[1].wait_ms == 35
+    assert ledger.mean_wait_ms(MEDIUM, until_ms=30) == 10
     assert ledger.attempts[1].fitting_ms == 5
     assert ledger.lost == {"PREEMPTED": 60}
     assert ledger.idle_searches == 1

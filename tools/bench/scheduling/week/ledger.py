@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from math import inf
 from statistics import fmean
 from typing import Final
 
@@ -64,9 +65,14 @@ class Ledger:
         self._fitting: list[Attempt] = []
         self._searched_ms: dict[int, int] = {}
 
-    def mean_wait_ms(self, priority: int) -> float:
-        """Return a priority's mean wait, including the waits that have not ended."""
-        return fmean([a.wait_ms for a in self.attempts if a.task.priority == priority] or [0])
+    def mean_wait_ms(self, priority: int, until_ms: float = inf) -> float:
+        """Return a priority's mean wait up to a time, including the waits that had not ended."""
+        waits = [
+            min(each.wait_ms, until_ms - each.submit_ms)
+            for each in self.attempts
+            if each.task.priority == priority and each.submit_ms <= until_ms
+        ]
+        return fmean(waits or [0])
 
     def record(self, now_ms: int, batch: Sequence[events.Event]) -> None:
         """Account for the time since the previous entry, and then for this one's events."""

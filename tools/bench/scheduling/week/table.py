@@ -1,4 +1,4 @@
-"""Compare variants of the week. Each figure pools the runs of all seeds.
+"""Compare variants of the week. Each figure pools the runs of all seeds, unless it names one.
 
 Rules 5 get tidy IDs. Generated ones would escape their limits there, and so wait less.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 from statistics import fmean
 from typing import Final
 
@@ -15,12 +16,14 @@ from raftalloc.core.model.rules import RULES_5
 from tools.bench.scheduling.backlog import DAY_MS, HOUR_MS, MINUTE_MS
 from tools.bench.scheduling.week.estimates import Estimates
 from tools.bench.scheduling.week.ledger import Ledger
-from tools.bench.scheduling.week.simulation import Scenario, Week
+from tools.bench.scheduling.week.simulation import START_MS, Scenario, Week
 from tools.bench.scheduling.week.workload import AGENT_TYPES, tidy_id
 
 Row = tuple[str, float, str]
 """A label, a value and its unit."""
-ESTIMATE_EVERY: Final = 25
+ESTIMATE_EVERY: Final = 10
+ESTIMATE_EVERY_IN_BACKLOG: Final = 40
+"""An estimate takes seconds. Each of these rates samples five or six waits in a week."""
 _CORE_HOUR: Final = 1000 * HOUR_MS
 
 
@@ -33,15 +36,27 @@ def rows(scenarios: Sequence[Scenario]) -> Iterator[Row]:
     def first_day(scenario: Scenario) -> Scenario:
         return replace(scenario, span_ms=min(scenario.span_ms, DAY_MS))
 
-    weeks = [Week(replace(each, estimate_every=ESTIMATE_EVERY)) for each in scenarios]
+    weeks = [Week(_with_estimates(each)) for each in scenarios]
     ledgers = [week.run() for week in weeks]
     yield from _compare_ids(ledgers, run_variant(lambda each: replace(each, agent_id=tidy_id)))
     without_window = run_variant(lambda each: replace(first_day(each), has_distant_window=False))
-    yield from _compare_windows(run_variant(first_day), without_window)
+    yield from _compare_windows(ledgers, without_window)
     released = run_variant(lambda each: replace(each, rules=RULES_5, agent_id=tidy_id))
-    for new, old in zip(summarize(ledgers), summarize(released), strict=True):
-        yield from _with_baseline(new, old[1], "rules 5")
+    yield from _compare_rules(ledgers, released)
     yield from _judge_estimates([week.estimates for week in weeks])
+    for scenario, new, old in zip(scenarios, ledgers, released, strict=True):
+        for label, value, unit in _compare_rules([new], [old]):
+            yield f"seed {scenario.seed}, {label}", value, unit
+
+
+def _with_estimates(scenario: Scenario) -> Scenario:
+    every = ESTIMATE_EVERY_IN_BACKLOG if scenario.has_backlog else ESTIMATE_EVERY
+    return replace(scenario, estimate_every=every)
+
+
+def _compare_rules(newest: Sequence[Ledger], released: Sequence[Ledger]) -> Iterator[Row]:
+    for new, old in zip(summarize(newest), summarize(released), strict=True):
+        yield from _with_baseline(new, old[1], "rules 5")
 
 
 def summarize(ledgers: Sequence[Ledger]) -> Iterator[Row]:
@@ -64,8 +79,8 @@ def summarize(ledgers: Sequence[Ledger]) -> Iterator[Row]:
     yield "victim searches while nothing changes", mean(lambda run: run.idle_searches), ""
 
 
-def _mean_minutes(ledgers: Sequence[Ledger], priority: int) -> float:
-    return fmean(each.mean_wait_ms(priority) for each in ledgers) / MINUTE_MS
+def _mean_minutes(ledgers: Sequence[Ledger], priority: int, until_ms: float = inf) -> float:
+    return fmean(each.mean_wait_ms(priority, until_ms) for each in ledgers) / MINUTE_MS
 
 
 def _with_baseline(row: Row, baseline: float, name: str) -> Iterator[Row]:
@@ -87,7 +102,11 @@ def _compare_ids(generated: Sequence[Ledger], tidy: Sequence[Ledger]) -> Iterato
 
 def _compare_windows(booked: Sequence[Ledger], unbooked: Sequence[Ledger]) -> Iterator[Row]:
     for priority, name in PRIORITY_NAMES.items():
-        row = f"mean {name} wait on day 1", _mean_minutes(booked, priority), "min"
+        row = (
+            f"mean {name} wait on day 1",
+            _mean_minutes(booked, priority, START_MS + DAY_MS),
+            "min",
+        )
         yield from _with_baseline(row, _mean_minutes(unbooked, priority), "no window ahead")
 
 

@@ -97,7 +97,7 @@ def backlog(seed: int) -> Iterator[Task]:
 
 
 def _draw_task(rng: Random, shape: _Shape, priority: int) -> Task:
-    run_ms = MINUTE_MS * min(1 + int(rng.lognormvariate(4.9, 0.7)), 600)
+    run_ms = MINUTE_MS * min(1 + int(rng.lognormvariate(5.4, 0.7)), 900)
     task = Task(shape.agent_type, rng.randrange(_AGENTS_PER_TYPE), priority, shape.demand, run_ms)
     if shape.nested_demand:
         nested = replace(task, demand=shape.nested_demand, run_ms=MINUTE_MS * rng.randint(2, 15))
