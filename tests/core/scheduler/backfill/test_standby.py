@@ -6,6 +6,7 @@ from raftalloc.core.model.commands import LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import Granted, Preempting, Promised
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+from tests.core.support.replicas import FastPathReplica
 
 
 def run_backlog(*, kind="cpu", has_stream=True, is_replicated=False, **large):
@@ -40,7 +41,7 @@ def waits(harness, agent):
     [
         {"db_connections": 8},
         pytest.param({"db_connections": 8, "is_replicated": True}, marks=pytest.mark.heavy),
-        pytest.param({"kind": "gpu", "duration_ms": HOUR}, marks=pytest.mark.heavy),
+        {"kind": "gpu", "duration_ms": HOUR},
     ],
 )
 def test_request_starts_although_its_held_node_never_empties(fields):
@@ -53,3 +54,17 @@ def test_request_starts_although_its_held_node_never_empties(fields):
 def test_hold_that_nothing_passes_keeps_one_node():
     harness = run_backlog(has_stream=False)
     assert set(harness.values(Promised, "standby_nodes")) == {()}
+
+
+def test_batch_widens_a_hold_on_both_paths():
+    nodes = (node(name, cpu=8) for name in "ab")
+    harness = Harness(*nodes, SetQueue(preemption=LOWER_PRIORITY), replicas=FastPathReplica)
+    harness.submit(allocate(cpu=5, count=2, priority=LOW))
+    harness.submit(allocate(cpu=8, priority=LOW, wait_ms=DAY))
+    harness.submit(allocate(cpu=1, priority=LOW))
+    harness.advance(5 * HOUR)
+    harness.submit(allocate(cpu=3))  # It fits only on the held node.
+    harness.advance(MINUTE)
+    harness.submit(*[allocate(cpu=1, priority=LOW)] * 2)
+    assert len(harness.events(Promised)[-1].standby_nodes) == 1
+    assert not harness.last_events(Granted)
