@@ -643,7 +643,8 @@ def loop_time() -> float:
 async def long_poll_backoff(failures: int) -> None:
     """Sleep before a long poll is repeated. A failover ends those of all clients at once."""
     window_s = min(LONG_POLL_BACKOFF_S * max(failures, 1), LONG_POLL_BACKOFF_S_MAX)
-    await asyncio.sleep(window_s * jitter())
+    least_s = window_s / 2 if failures > 2 else 0  # An outage, rather than a failover.
+    await asyncio.sleep(least_s + (window_s - least_s) * jitter())
 
 
 def check_timeout(seconds: float) -> float:
