@@ -106,8 +106,9 @@ def _choose_node(state: State, plan: PlannedStart) -> str | None:
     np.subtract.at(attainable, (suppliers, kinds), amounts)
     is_suitable = _usable_nodes(state, plan) & (attainable[:, columns] >= needed).all(axis=1)
     rows = np.flatnonzero(is_suitable)
-    percent_free = (100 * fleet.matrix.free[np.ix_(rows, columns)] // needed).min(axis=1)
-    for row in work.counted(rows[np.argsort(-percent_free, kind="stable")].tolist(), 1):
+    percent_free = (100 * fleet.matrix.free[:, columns][rows] // needed).min(axis=1)
+    ranked: list[int] = rows[np.argsort(-percent_free, kind="stable")].tolist()
+    for row in work.counted(ranked, 1):
         if not state.planned_starts.on_supplier(fleet.ids[row]):
             return fleet.ids[row]
     return None
