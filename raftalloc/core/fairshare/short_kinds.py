@@ -57,7 +57,7 @@ class ShortKinds:
         """Count only acceptable models as GPUs, in place. Select the requests that may take another's."""
         lending = self._state.quotas.lending
         accepts = self._accepts[indexes]
-        own = lending.quota[np.ix_(rows, self._models)]
+        own = lending.quota[rows][:, self._models]
         is_by_model = (lending.quota[rows, GPU_COLUMN] == 0) & own.any(axis=1)
         is_excluded = ~accepts & is_by_model[:, None]
         for amounts, by_model in ((nominal, own), (load, load[:, self._models])):

@@ -27,6 +27,7 @@ from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.explain import explain
+from raftalloc.core.scheduler.reservations.booking.plans_ahead import LATE_START_MS
 from tests.core.support.commands import (
     allocate,
     code_of,
@@ -224,4 +225,5 @@ def test_earliest_window_begins_after_the_plan_of_an_overdue_request():
     harness = Harness(N1, allocate(cpu=4, duration_ms=3 * HOUR), waiting)
     harness.advance_to(2 * HOUR)
     outcome = harness.submit(book(0, cpu=8, earliest=True))
-    assert reservation_views.reservation(harness.state, outcome.subject).start_ms == 4 * HOUR + 1000
+    booked = reservation_views.reservation(harness.state, outcome.subject)
+    assert booked.start_ms == 4 * HOUR + 1000 + LATE_START_MS

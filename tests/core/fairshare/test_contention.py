@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.rules import RULES_5, RULES_6
-from tests.core.fairshare.test_order import FAIR_ORDERS, job, order, serve, share, team
+from tests.core.fairshare.support import FAIR_ORDERS, job, order, serve, share, team
 from tests.core.support.commands import node, provider, reserve
 from tests.core.support.harness import HOUR, MINUTE, Harness
 

@@ -9,6 +9,7 @@ from raftalloc.core.model.rejections import NO_CAPACITY
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.scheduler.reservations.booking import backlog
+from raftalloc.core.scheduler.reservations.booking.plans_ahead import LATE_START_MS
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tools.simulation.rng import RandomSource
@@ -57,7 +58,10 @@ def test_rules_4_let_a_booking_pass_a_request_that_has_waited_briefly():
 def test_a_booking_takes_the_node_that_the_request_does_not_need():
     harness = busy_for_an_hour()
     harness.submit(urgent(), low(), low())
-    assert harness.values(ReservationMade, "start_ms") == [1000 + HOUR, 1000 + 2 * HOUR]
+    assert harness.values(ReservationMade, "start_ms") == [
+        1000 + HOUR,
+        1000 + 2 * HOUR + LATE_START_MS,
+    ]
 
 
 def test_a_fixed_window_is_rejected_with_the_waiting_requests_as_its_cause():
@@ -100,7 +104,7 @@ def test_a_triggered_reservation_takes_its_turn():
     harness.submit(low(earliest=False, nodes=2, trigger="go", wait_ms=DAY))
     harness.submit(urgent())
     harness.submit(FireTrigger("go"))
-    assert harness.values(ReservationMade, "start_ms") == [1000 + 2 * HOUR] * 2
+    assert harness.values(ReservationMade, "start_ms") == [1000 + 2 * HOUR + LATE_START_MS] * 2
 
 
 @pytest.mark.parametrize(("is_older", "booked"), [(True, 2), (False, 0)])

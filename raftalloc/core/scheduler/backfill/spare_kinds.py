@@ -36,9 +36,11 @@ def mark_spare_kinds(state: State, event: Promised) -> Promised:
     if not state.rules.open_ended_plans or state.queue.settings.backfill == NO_BACKFILL:
         return event
     kinds = [kind for kind, _ in event.total() if state.kinds.scope(kind) != NODE]
-    if not (kinds and event.suppliers):
+    if not kinds:
         return event
     plan = build_planned_start(event)
+    if not plan.keeps_capacity:
+        return event
     # The work that an earlier plan let in does not make a kind short.
     earlier = state.planned_starts.by_id.get(event.request_id)
     inherited = earlier.event.spare_kinds if earlier else ()
