@@ -89,7 +89,7 @@ class Site:
         """Return the node of each pod that is bound and has not finished."""
         return {
             name: pod["spec"]["nodeName"]
-            for name, pod in (pods or self.pods()).items()
+            for name, pod in (self.pods() if pods is None else pods).items()
             if "nodeName" in pod["spec"] and pod["status"]["phase"] in ("Pending", "Running")
         }
 
