@@ -187,6 +187,8 @@ class Operator:
                 return replace(request, count=request.count - change.amount)
             case "SHORTER":
                 return replace(request, duration_ms=change.amount)
+            case "DRAW":
+                return replace(request, reservation_id=int(change.subject))
         return request
 
     def release(self, change):
