@@ -50,7 +50,7 @@ def team_jobs(slots: int, seed: int) -> list[Iterator[Job]]:
     """Return the jobs of enough workers for either team to fill the warehouse and still queue."""
     return [
         _queries(f"{team}_{number:02d}", (LOW,), seed)
-        for number in range(slots * 3 // 2)
+        for number in range(2 * slots)
         for team in TEAM_WEIGHTS
     ]
 
