@@ -83,6 +83,14 @@ class ForkGuard:
         self._is_unsafe |= bool(self._channels)
 
 
+def wait_for_destructors(native_id: int | None) -> None:
+    """On Linux, wait until a joined thread has left the process, as `join` does from Python 3.13."""
+    for _ in range(_POLLS_MAX):
+        if not os.access(_THREADS / str(native_id), os.F_OK):
+            return
+        time.sleep(_POLL_INTERVAL_S)
+
+
 def _disable_grpc_fork_handlers() -> None:
     """Keep gRPC from restarting its threads in a forked child, unless the user set the variable.
 
