@@ -128,8 +128,11 @@ def _effort(changes: tuple[Change, ...]) -> tuple[bool, int]:
 
 def _unknown_kind_blockers(queued: Queued, kind: str) -> BlockerSets:
     """Report a resource kind that has never been registered."""
-    amount = dict(queued.demand)[kind]
+    demands = queued.demand, *(role.demand for role in queued.terms.roles)
+    amount = max(dict(demand).get(kind, 0) for demand in demands)
     blocker = Blocker(rejections.UNKNOWN_KIND, kind, kind, amount, 0)
+    if queued.terms.roles:  # No single new node is known to suit every member.
+        return BlockerSets(((blocker,),), ())
     return BlockerSets(((blocker,),), tuple(Change(ADD, "", *each) for each in queued.demand))
 
 

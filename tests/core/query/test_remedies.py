@@ -9,7 +9,7 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Cancel, CommandEnvelope, Constraint, Origin, Release
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.scheduler.order.ranking import ordered_request_ids
 from raftalloc.server.convert.explain import for_pending, for_request
 from raftalloc.service.reads.whatif import Fork
@@ -71,6 +71,14 @@ def test_every_kind_that_the_usable_nodes_lack_is_a_blocker():
     harness.submit(node("west", ("T4",), cpu=1000))
     found = for_pending(harness.state, queue(harness, **size), 0)
     assert [each.kind for each in found.blockers if each.code == "NO_CAPACITY"] == ["cpu", "gpu"]
+
+
+def test_unknown_kind_of_a_role_is_a_blocker_beside_a_gpu_size():
+    harness = Harness(node("n", ("T4",), cpu=1000, attributes=(("gpu.memory_gb", "16"),)))
+    terms = PlacementSpec(gpu_memory_mib=1024, roles=(GangRole(1, (("slot", 2000),)),))
+    gang = allocate(gpu=1000, count=2, gang=True, terms=terms)
+    found = for_request(harness.state, gang, Origin().principal, 0)
+    assert ("UNKNOWN_KIND", "slot") in [(each.code, each.kind) for each in found.blockers]
 
 
 class RandomCluster:
