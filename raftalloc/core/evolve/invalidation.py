@@ -271,7 +271,7 @@ def on_quota_charged(state: State, quota: int, sign: int) -> None:
 
 
 def on_drawn(state: State) -> None:
-    """Handle a draw that starts or ends. It changes the share of the reservation's quota, whoever draws."""
+    """Reorder the queue when a draw starts or ends, because the share of the reservation's quota changes."""
     if state.rules.contended_order:
         on_reordered(state)
 

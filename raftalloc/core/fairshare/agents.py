@@ -7,8 +7,8 @@ An agent that waits alone for its type has the first turn. Types with equal shar
 of arrival. Otherwise every newcomer would pass the old requests, and outdate their plans.
 
 With the rule `contended_order`, an agent that begins to wait passes only the agent that was served last, so a
-stream of new IDs starves nobody. While any type has several waiting agents, the last grant also counts for
-those that wait alone, which would otherwise win every tie.
+stream of new IDs cannot starve earlier agents. While any type has several waiting agents, the last grant also
+counts for a type's only waiting agent, which would otherwise win every tie.
 """
 
 from __future__ import annotations

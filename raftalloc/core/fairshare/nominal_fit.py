@@ -47,7 +47,7 @@ class Requests(NamedTuple):
 
 
 class Fit(NamedTuple):
-    """What one quota offers to each of some requests.
+    """One quota's nominal and load, as they apply to each request.
 
     Attributes:
         nominal: Its nominal, of shape (requests, kinds). Likewise its `load`.

@@ -114,7 +114,7 @@ def open_ended_draws(state: State) -> Column:
 
 
 def unreserved_returns(state: State, draws: Column) -> timeline.Changes:
-    """Return what one or more draws give back to the fleet at their ends."""
+    """Return the unreserved capacity that draws free when they end."""
     columns = state.allocations.table.columns
     reservation_ids = columns["reservation_id"][draws]
     returns = []
