@@ -40,6 +40,8 @@ COMPILE_AFTER_COMMANDS: Final = 1_000
 """The number of batched commands that shows a use for the kernel."""
 EMBEDDED_DELAY_SECONDS: Final = 60.0
 """A shorter program would end the compiler before it has cached anything."""
+RESTART_DELAY_SECONDS: Final = 30.0
+"""After a restart, the CPU goes first to replay and to the clients that reconnect."""
 _POLL_SECONDS: Final = 0.01
 _NOT_COMPILED: Final = "batches use the slow path until a load needs the fast path compiled"
 
@@ -62,14 +64,19 @@ class KernelLoader:
         self._cache_directory = ""
         self._is_settled = False
         self._commands = 0
+        self._skips_delay = threading.Event()
 
     def start(self) -> None:
-        """Load the kernel if it is cached. Only a daemon calls this, at startup."""
+        """Load the kernel if it is cached, after a delay. Only a daemon calls this, at startup."""
         self._owns_process = True
         if _may_be_cached(Path(self._source)):
-            self._run(self._load_cached)
+            self._run(self._load_after_delay)
         else:
             logger.info(_NOT_COMPILED)
+
+    def skip_delay(self) -> None:
+        """Let the load of `start` begin now."""
+        self._skips_delay.set()
 
     def observe(self, applied: AppliedEntry) -> None:
         """Count an entry's batched commands, and get the kernel once there have been enough."""
@@ -78,14 +85,16 @@ class KernelLoader:
         if runner.is_batch(applied.commands):
             self._commands += max(len(applied.commands), count_requested(applied.commands))
             if self._commands >= COMPILE_AFTER_COMMANDS:
+                self.skip_delay()
                 self._run(self._load_or_compile)
 
     async def wait(self, clock: Clock, seconds: float = WAIT_SECONDS) -> None:
-        """Wait for a load that is under way.
+        """Wait for a load that is delayed or under way.
 
         Call this before catching up on batches: the slow path takes about ten times as long and
         also delays the loader.
         """
+        self.skip_delay()
         deadline = clock.monotonic() + seconds
         while self._thread is not None and self._thread.is_alive() and clock.monotonic() < deadline:
             await clock.sleep(_POLL_SECONDS)
@@ -110,6 +119,10 @@ class KernelLoader:
 
         self._thread = threading.Thread(target=run, name="kernel", daemon=True)
         self._thread.start()
+
+    def _load_after_delay(self) -> None:
+        self._skips_delay.wait(RESTART_DELAY_SECONDS)
+        self._load_cached()
 
     def _load_cached(self) -> None:
         """Raise `NotCompiled` on a miss, or another exception if no cache can be used."""

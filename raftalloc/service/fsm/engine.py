@@ -44,7 +44,7 @@ from raftalloc.service.fsm.failures import EncodingFailed, EntryFailed
 from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, recover
-from raftalloc.service.fsm.replay import ReplayCost, any_batch
+from raftalloc.service.fsm.replay import ReplayCost, has_many_batches
 from raftalloc.service.fsm.snapshotter import DEFAULT_PACING, Pacing, Snapshotter
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.observers import ObserverGuard
@@ -154,7 +154,7 @@ class Engine:
         self.installed_snapshot: RaftSnapshot | None = None
         """Metadata of the recovered snapshot, if it came from another replica."""
         self.expects_batches = False
-        """Whether recent entries include a batch, so that catch-up probably will too."""
+        """Whether recent entries include many batches, so that catch-up probably will too."""
         self.on_durable: Callable[[int], None] = lambda _index: None
         """Called with the index of each durable, verified snapshot. Raft may compact up to it."""
         self.has_urgent_calls: Callable[[], bool] = lambda: False
@@ -257,7 +257,7 @@ class Engine:
         self._snapshot_due_index = self._next_snapshot_index(recovered.snapshot_index)
         self._replay_cost = recovered.replay_cost
         self._unconfirmed = dict(recovered.entries)
-        self.expects_batches = any_batch(entry for _, entry in reversed(recovered.entries))
+        self.expects_batches = has_many_batches(entry for _, entry in reversed(recovered.entries))
         self._drainer = asyncio.create_task(self._drain(), name="event-store-drain")
         logger.info("recovered", index=self.index, snapshot_index=recovered.snapshot_index)
 

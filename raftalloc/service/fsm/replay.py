@@ -131,14 +131,18 @@ class Replayer:
             return False
 
 
-def any_batch(entries: Iterable[bytes]) -> bool:
-    """Return whether any encoded entry is a batch."""
+def has_many_batches(entries: Iterable[bytes]) -> bool:
+    """Return whether encoded entries have enough batched commands to repay loading the kernel."""
+    batched = 0
     for data in entries:
         try:
-            if runner.is_batch(decode_entry(data).envelopes):
-                return True
+            commands = decode_entry(data).envelopes
         except ValueError:
             continue  # A skipped entry, or one written by another version.
+        if runner.is_batch(commands):
+            batched += max(len(commands), count_requested(commands))
+            if batched > KERNEL_LOAD_COMMANDS:
+                return True
     return False
 
 

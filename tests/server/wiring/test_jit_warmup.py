@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 import tempfile
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -99,6 +100,24 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     restarted.start()
     run(settle(restarted), 160)
     assert len(loads) == 4, "a later start finds the cache"
+
+
+@pytest.mark.parametrize("trigger", ["batches", "idle", "time"])
+def test_cached_kernel_loads_after_a_delay_or_on_demand(run, source, monkeypatch, trigger):
+    loaded = threading.Event()
+    monkeypatch.setattr(jit_warmup, "_may_be_cached", lambda _: True)
+    monkeypatch.setattr(jit_warmup, "load_cached", lambda *_: loaded.set())
+    monkeypatch.setattr(jit_warmup, "RESTART_DELAY_SECONDS", 0.01 if trigger == "time" else 600)
+    loader = build_loader(source, [])
+    loader.start()
+    if trigger != "time":
+        assert not loaded.wait(0.1)
+    if trigger == "batches":
+        loader.observe(entry(COMPILE_AFTER_COMMANDS))
+    if trigger == "idle":
+        loader.skip_delay()
+    assert loaded.wait(60)
+    run(settle(loader), 160)
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])

@@ -181,9 +181,10 @@ def test_recovery_survives_an_unusable_compiler_cache(
     run(scenario())
 
 
-@pytest.mark.parametrize("together", [1, BATCH_SIZE])
-def test_replica_with_recent_batches_expects_more(run: Run, together: int):
+@pytest.mark.parametrize("together", [1, BATCH_SIZE - 1, BATCH_SIZE])
+def test_replica_with_many_recent_batches_expects_more(run: Run, monkeypatch, together: int):
     async def scenario() -> None:
+        monkeypatch.setattr(replay, "KERNEL_LOAD_COMMANDS", BATCH_SIZE - 1)
         store = MemoryStore()
         replica = await Replica(store).open()
         assert not replica.engine.expects_batches
