@@ -36,6 +36,7 @@ from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import reserved_columns, unreserved_charges
 from raftalloc.core.quota.spending import allocation_workflow
 from raftalloc.core.scheduler.rejections import quota_rejection
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.quotas.tree import NO_LIMIT
 from raftalloc.core.state.root import State
@@ -114,7 +115,7 @@ def check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> R
                 str(reservation_id),
                 (("end_ms", window_end_ms),),
             )
-        if not state.rules.ordinary_draws:
+        if not draw_rules.of(state).HAS_FLEET_PARTS:
             return None  # It keeps its unreserved kinds until then too.
     if rejection := _check_extension_bursts(state, row, ends_ms):
         return rejection

@@ -32,6 +32,7 @@ from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
 from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
 from raftalloc.core.scheduler.order.ranking import has_one_rank
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.buckets import UNKNOWN
 from raftalloc.core.state.queue.plans import kind_of
@@ -159,7 +160,7 @@ def on_tree_changed(state: State) -> None:
     """Handle a quota that moves or is deleted, which gives its requests other ancestors."""
     state.budgets.invalidate_commitments()
     state.reservations.bookings.invalidate()
-    if state.rules.ordinary_draws:
+    if draw_rules.of(state).HAS_FLEET_PARTS:
         state.caches.unplannable.clear()  # They may now share a reservation.
     state.quotas.adjustments.wait_stats_version = -1
     wake_all(state)
@@ -370,7 +371,7 @@ def on_booking_changed(
 ) -> None:
     """Handle a reservation that takes (+1) or gives up (-1) its fleet rows and quota."""
     _drop_timelines(state, rows)
-    if is_open and state.rules.ordinary_draws:
+    if is_open and draw_rules.of(state).HAS_FLEET_PARTS:
         recheck_draw_plans(state)
         state.caches.unplannable.clear()  # A sharer's request may have gained a fleet part.
     if sign < 0:

@@ -10,7 +10,7 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.quota_guard import is_under
 from raftalloc.core.quota import durations
-from raftalloc.core.scheduler.reservations.draws.unreserved import drawn_kinds
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.root import State
 
 
@@ -30,7 +30,7 @@ def count_before_draw(state: State, run: Run) -> int:
         room = np.array([most.get(kind, 0) for kind in state.kinds.names])
         is_reserved = np.array([kind in most for kind in state.kinds.names])[inputs.kinds]
         is_covered = inputs.amounts <= room[inputs.kinds]
-        drawn = drawn_kinds(state, group)  # The fleet supplies the other kinds.
+        drawn = draw_rules.of(state).drawn_kinds(state, group.amounts.reserved)
         is_covered |= np.array([kind not in drawn for kind in state.kinds.names])[inputs.kinds]
         fits = np.logical_and.reduceat(is_covered, inputs.starts[:-1])
         fits &= np.logical_or.reduceat(is_reserved, inputs.starts[:-1])

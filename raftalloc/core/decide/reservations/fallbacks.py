@@ -7,13 +7,14 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 
 def fallback_ids(state: State, reservation: Reservation) -> list[int]:
     """Return the allocations that follow the end of a reservation's group, in ascending order."""
-    if not (state.rules.ordinary_draws and reservation.open):
+    if not (draw_rules.of(state).FOLLOWS_WINDOWS and reservation.open):
         return []
     saved = column(state, "wish")
     ids = column(state, "id")

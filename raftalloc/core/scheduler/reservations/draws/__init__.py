@@ -11,5 +11,6 @@ Kinds that are not reserved come from the fleet:
 
     `unreserved`    splits a request
     `fleet_parts`   makes those kinds an ordinary request, and `fleet_turns` gives it its turn
-    `rules4`        places them without the rule `ordinary_draws`
+
+`draw_rules` chooses between that treatment (`ordinary`) and the one that it replaced (`rules4`).
 """

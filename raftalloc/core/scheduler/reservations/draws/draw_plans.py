@@ -15,6 +15,7 @@ from raftalloc.core.scheduler.backfill.start_search import known_start
 from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.reservations.draws import (
+    draw_rules,
     fleet_parts,
     from_reservation,
     rules4,
@@ -58,7 +59,7 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         return DrawPlan(reserved, ids, [])
     if rejection := check_bypassed_quotas(state, group.first.event.agent_type, unreserved_request):
         return rejection
-    if state.rules.ordinary_draws:
+    if draw_rules.of(state).HAS_FLEET_PARTS:
         return _add_fleet_part(state, group, queued)
     parts = reserved_request, unreserved_request
     return rules4.add_unreserved(state, group, queued, DrawPlan(reserved, ids, []), parts)
@@ -139,11 +140,6 @@ def lacks_reserved_kinds(state: State, group: Group, queued: Queued) -> bool:
     return isinstance(plan, Rejection) and needs_more_capacity(state, group, queued, plan)
 
 
-def has_claim(state: State, queued: Queued) -> bool:
-    """Return whether a request has victims. They must not end in vain, so it waits for no other draw."""
-    return state.rules.ordinary_draws and queued.request_id in state.planned_starts.claims
-
-
 def leaves_too_little(state: State, group: Group, ahead: Queued, later: Queued) -> bool:
     """Return whether a later draw would take reserved amounts that a request ahead of it needs.
 
@@ -181,7 +177,7 @@ def keeps_from(state: State, group: Group, ahead: PendingRequest, later: Queued)
 
 def named_draw_ahead(state: State, group: Group, queued: Queued) -> int:
     """Return the ID of a waiting draw that ranks ahead and needs what remains of a group, or 0."""
-    if not state.queue.buckets.draws or has_claim(state, queued):
+    if not state.queue.buckets.draws or draw_rules.of(state).has_claim(state, queued):
         return 0
     own_rank = rank(state, queued)
     ranks = sorted(rank(state, head.queued) for head in waiting_heads(state, group))

@@ -43,7 +43,7 @@ from raftalloc.core.scheduler.feasibility import (
 from raftalloc.core.scheduler.grants import Fallback, check_agent_type
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.rejections import capacity_rejection
-from raftalloc.core.scheduler.reservations.draws import from_reservation, windows
+from raftalloc.core.scheduler.reservations.draws import draw_rules, from_reservation, windows
 from raftalloc.core.scheduler.reservations.draws.unreserved import (
     DrawPlan,
     check_bypassed_quotas,
@@ -125,8 +125,9 @@ def is_still_drawable(state: State, plan: PlannedStart) -> bool:
 
 def may_draw_in_part(state: State, queued: Queued) -> bool:
     """Return whether a request that names no reservation may have a fleet part."""
-    is_unnamed = state.rules.ordinary_draws and not queued.reservation_id
-    return is_unnamed and state.shares_reservation(queued.agent_type)
+    if queued.reservation_id or not draw_rules.of(state).HAS_FLEET_PARTS:
+        return False
+    return state.shares_reservation(queued.agent_type)
 
 
 def _drawable(state: State, queued: Queued) -> Iterator[tuple[Group, Queued]]:

@@ -14,7 +14,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Event, Queued
 from raftalloc.core.model.quantities import NODE
-from raftalloc.core.scheduler.reservations.draws import named_draws, sharing, windows
+from raftalloc.core.scheduler.reservations.draws import draw_rules, named_draws, sharing, windows
 from raftalloc.core.scheduler.reservations.draws.sharing_order import WaitingSharers
 from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
@@ -27,7 +27,7 @@ class FleetTurns:
         self._state = state
         self.groups_by_slot: dict[int, list[Group]] = {}
         self._failed: dict[tuple[Group, int], list[Queued]] = {}  # By group and bucket family.
-        if not state.rules.ordinary_draws:
+        if not draw_rules.of(state).HAS_FLEET_PARTS:
             return
         if state.queue.buckets.draws:
             self._add_named()

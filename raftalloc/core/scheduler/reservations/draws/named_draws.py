@@ -33,6 +33,7 @@ from raftalloc.core.scheduler.feasibility import check_satisfiable, compile_pend
 from raftalloc.core.scheduler.grants import build_grant, check_agent_type
 from raftalloc.core.scheduler.reservations.draws import (
     draw_plans,
+    draw_rules,
     fleet_parts,
     sharing,
     unreserved,
@@ -72,7 +73,8 @@ def _plan_among_sharers(state: State, queued: Queued) -> DrawPlan | Rejection:
 
 def mark_fleet_need(state: State, queued: Queued) -> Queued:
     """Set `needs_fleet` on a new request if it has kinds that its reservation lacks."""
-    return replace(queued, needs_fleet=True) if unreserved.needs_fleet(state, queued) else queued
+    needs_fleet = draw_rules.of(state).needs_fleet(state, queued)
+    return replace(queued, needs_fleet=True) if needs_fleet else queued
 
 
 def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection | None]:
@@ -177,7 +179,7 @@ def serve_reservations(state: State) -> Iterator[Event]:
     flag that makes `settle` call this function, so that a later call continues.
     """
     grants_left = ADMITTED_MAX
-    if state.rules.ordinary_draws:
+    if draw_rules.of(state).HAS_FLEET_PARTS:
         # This starts an admission pass, for the draws that need the fleet.
         state.freed.granted = True
     # The open groups that requests wait for. Several reservation IDs can name the same group.

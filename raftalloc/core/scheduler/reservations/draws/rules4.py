@@ -1,10 +1,11 @@
-"""Place the unreserved kinds of a named draw without the rule `ordinary_draws`.
+"""Handle the unreserved kinds of a draw without the rule `ordinary_draws`.
 
 They must be free now and until the window closes. A draw that waits for them gets no plan and no victims.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import replace
 
 from raftalloc.core.columnar.columns import Column
@@ -17,8 +18,28 @@ from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.reservations.draws import from_reservation
 from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan, place_unreserved
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import Group, Reservation
 from raftalloc.core.state.root import State
+
+HAS_FLEET_PARTS = False
+FOLLOWS_WINDOWS = False
+
+
+def needs_fleet(_state: State, _queued: Queued) -> bool:
+    return False
+
+
+def drawn_kinds(state: State, _reserved: Container[str]) -> Container[str]:
+    return state.kinds.names
+
+
+def has_claim(_state: State, _queued: Queued) -> bool:
+    return False
+
+
+def unreserved_end_ms(_state: State, _row: int) -> int:
+    return FOREVER_MS
 
 
 def add_unreserved(

@@ -41,10 +41,9 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
 )
 from raftalloc.core.scheduler.grants import build_grant
-from raftalloc.core.scheduler.reservations.draws import fleet_parts
+from raftalloc.core.scheduler.reservations.draws import draw_rules, fleet_parts
 from raftalloc.core.scheduler.reservations.draws.draw_plans import (
     expects_fleet_kinds,
-    has_claim,
     leaves_too_little,
     named_draw_ahead,
 )
@@ -56,7 +55,6 @@ from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, Wai
 from raftalloc.core.scheduler.reservations.draws.unreserved import (
     DrawPlan,
     check_bypassed_quotas,
-    drawn_kinds,
     largest_amounts,
     split_request,
 )
@@ -227,7 +225,7 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
 
 def _is_mixed(state: State, group: Group, option: Queued) -> bool:
     """Return whether an option would draw some kinds from a group, and take others from the fleet."""
-    drawn = drawn_kinds(state, group)
+    drawn = draw_rules.of(state).drawn_kinds(state, group.amounts.reserved)
     drawn_count = sum(kind in drawn for kind, _ in option.demand)
     return 0 < drawn_count < len(option.demand)
 
@@ -349,12 +347,12 @@ def _sharer_request_ahead(
     state: State, group: Group, waiting: WaitingSharers, queued: Queued
 ) -> int:
     """Return the ID of a sharer's request that keeps a group's capacity from `queued`, or 0."""
-    if not waiting.types_by_sharer or has_claim(state, queued):
+    if not waiting.types_by_sharer or draw_rules.of(state).has_claim(state, queued):
         return 0
     turns = Turns(state, group, waiting)
     while (pending := turns.first()) and turns.is_first_ahead_of(queued):
         ahead = pending.queued
-        if state.rules.ordinary_draws and ahead.request_id == queued.request_id:
+        if draw_rules.of(state).HAS_FLEET_PARTS and ahead.request_id == queued.request_id:
             break  # It is overdue, and so ranks ahead of its own priority.
         if turns.would_exclude(pending, queued) and _keeps_capacity(state, group, pending, queued):
             # A named draw that keeps the capacity from this request must not wait for it in turn.

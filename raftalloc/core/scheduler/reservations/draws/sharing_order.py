@@ -30,7 +30,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.scheduler.reservations.draws.unreserved import drawn_kinds
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.reservations.table import Group
@@ -86,7 +86,7 @@ class WaitingSharers:
 
     def smallest(self, group: Group) -> list[tuple[str, int]]:
         """Return the `(kind, amount)` that every one of the requests would draw at least."""
-        drawn = drawn_kinds(self._state, group)
+        drawn = draw_rules.of(self._state).drawn_kinds(self._state, group.amounts.reserved)
         return [pair for pair in self._smallest if pair[0] in drawn]
 
     def may_fit(self, group: Group) -> bool:
@@ -115,7 +115,7 @@ class WaitingSharers:
     def _is_mixed(self, group: Group, amounts: dict[str, int]) -> Mask:
         """Select the buckets that may draw up to `amounts` and take other kinds from the fleet."""
         state = self._state
-        drawn = drawn_kinds(state, group)
+        drawn = draw_rules.of(state).drawn_kinds(state, group.amounts.reserved)
         is_reserved = np.array([kind in drawn for kind in state.kinds.names])
         is_needed = self._needs > 0
         is_mixed: Mask = state.queue.buckets.has_alternatives[self._slots] > 0

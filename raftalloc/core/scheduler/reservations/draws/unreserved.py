@@ -7,7 +7,6 @@ the same node's free capacity. Without the rule, every kind must be reserved.
 
 from __future__ import annotations
 
-from collections.abc import Container
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,7 +17,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.periods import COST
-from raftalloc.core.model.quantities import NODE, Vector
+from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
@@ -72,23 +71,6 @@ def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queue
     if not (state.rules.flexible_draws and reserved_part and rest):
         return queued, None
     return replace(queued, demand=reserved_part), replace(queued, demand=rest)
-
-
-def needs_fleet(state: State, queued: Queued) -> bool:
-    """Return whether a request has kinds that the reservation which it names lacks."""
-    booking = state.find_reservation(queued.reservation_id)
-    if booking is None or not state.rules.ordinary_draws:
-        return False
-    group = state.reservations.find_group(queued.reservation_id)
-    reserved = group.amounts.reserved.keys() if group else dict(booking.demand).keys()
-    if not reserved:  # A template for whole nodes has no amounts until it is booked.
-        return any(state.kinds.scope(kind) != NODE for kind, _ in queued.demand)
-    return any(kind not in reserved for kind, _ in queued.demand)
-
-
-def drawn_kinds(state: State, group: Group) -> Container[str]:
-    """Return the kinds that a sharer must get from a group, and not from the fleet. Older rules say all."""
-    return group.amounts.reserved if state.rules.ordinary_draws else state.kinds.names
 
 
 def largest_amounts(group: Group) -> Vector:

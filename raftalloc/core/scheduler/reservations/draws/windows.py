@@ -10,6 +10,7 @@ from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.feasibility import request_options
+from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.table import Group, Reservation
 from raftalloc.core.state.root import State
@@ -85,10 +86,9 @@ def _next_maintenance(state: State, group: Group) -> Reservation | None:
 def find_later_window(state: State, group: Group, queued: Queued) -> tuple[int, int] | None:
     """Return the later occurrence that a named draw waits for, because this one would cut it short.
 
-    That occurrence must open within the request's wait, and be long enough. It needs the rule
-    `ordinary_draws`.
+    That occurrence must open within the request's wait, and be long enough.
     """
-    if not state.rules.ordinary_draws or ends_in_time(state, group, queued):
+    if not draw_rules.of(state).FOLLOWS_WINDOWS or ends_in_time(state, group, queued):
         return None
     for start_ms, end_ms in work.counted(_later_windows(state, group, queued.reservation_id), 1):
         if start_ms >= queued.deadline_ms:
