@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tools.bench.figures import Figures
 
 NAME: Final = "first-minute"
-BASELINE: Final = "0.4.0"
+BASELINE: Final = "0.5.0"
 SECONDS: Final = 60.0
 
 
@@ -78,7 +78,7 @@ def _children_seconds() -> float:
 
 
 def relate(figures: Figures) -> None:
-    """The targets are at most 0.2 for CPU time, and at most 1 for memory."""
+    """The targets are about 1 for CPU time, and at most 1 for memory."""
     cpu = f"first minute: CPU without a cache / that of {BASELINE}"
     figures.relate(cpu, (NAME, "cold_cpu"), [(NAME, "release_cpu", 1)])
     memory = "first minute: memory without a cache / with one"
