@@ -70,9 +70,11 @@ def job(app, count, *args, **options):
     return named(path, app, parallelism=count, completions=count, backoffLimit=0, template=body)
 
 
-def queued_job(app, count, *args, suspend=True, **options):
+def queued_job(app, count, *args, suspend=True, label="", **options):
     path, body = job(app, count, *args, gates=[], **options)
     body["metadata"]["labels"], body["spec"]["suspend"] = QUEUED, suspend
+    if label:
+        body["metadata"]["labels"] = QUEUED | {"raftalloc.io/priority": label}
     return path, body
 
 
@@ -135,6 +137,22 @@ def once(nodes, objects, count, holds=lambda _: True):
     return Scenario(nodes, [(objects, {"a": count})], lambda at: holds(at["a"]))
 
 
+def beside_broken(broken, nodes, *setup):
+    """Return a scenario in which urgent work that can never start arrives while the Job `a` runs."""
+    start = [*setup, queued_job("a", 1, 8)]
+    return Scenario(nodes, [(start, {"a": 1}), ([broken, "settle"], {"a": 1})])
+
+
+def behind_broken(*setup, **fault):
+    """Return a scenario in which the Job `a` arrives just after six urgent ones that can never start."""
+    broken = [queued_job(f"b{number}", 1, 8, priority=5_000, **fault) for number in range(6)]
+    return once(ONE, [*setup, *broken, queued_job("a", 1, 8)], 1)
+
+
+def urgent_job(**options):
+    return queued_job("b", 1, 8, priority=5_000, **options)
+
+
 def is_distinct(nodes):
     return len(set(nodes)) == len(nodes)
 
@@ -165,6 +183,7 @@ SANDBOX = (
         "scheduling": TOLERANT,
     },
 )
+NO_ACCOUNT = {"serviceAccountName": "mistyped"}
 FPGA = "example.com/fpga"
 COMPLETE = (["complete_jobs"], {})
 MIG = "nvidia.com/mig-1g.5gb"
@@ -333,6 +352,46 @@ SCENARIOS = {
         [], [(["autoscale", sweep("a", 2, more={FPGA: 1})], {"a": 2}), COMPLETE]
     ),
     "rigid-from-zero": once([], ["autoscale", queued_job("a", 2, more={FPGA: 1})], 2, is_distinct),
+    "no-account": beside_broken(urgent_job(**NO_ACCOUNT), ONE),
+    "no-account-unsuspended": beside_broken(urgent_job(suspend=False, **NO_ACCOUNT), ONE),
+    "no-account-group": beside_broken(job("b", 2, 4, group=2, priority=5_000, **NO_ACCOUNT), ONE),
+    "no-account-full-quota": beside_broken(urgent_job(**NO_ACCOUNT), TWO, "limit_cpu"),
+    "no-claim": beside_broken(urgent_job(**MOUNT), ONE),
+    "no-claim-full-quota": beside_broken(urgent_job(**MOUNT), TWO, "limit_cpu"),
+    "no-claim-pod-full-quota": beside_broken(
+        pod("b", 8, priority=5_000, **MOUNT), TWO, "limit_cpu"
+    ),
+    "behind-no-account": behind_broken(**NO_ACCOUNT),
+    "behind-no-claim": behind_broken("limit_cpu", **MOUNT),
+    "behind-no-scheduler": behind_broken(schedulerName="mistyped"),
+    "behind-no-peer": behind_broken(**relative("podAffinity", "absent")),
+    "zonal-volume-keeps-its-turn": Scenario(
+        TWO,
+        [
+            ([*volume("a"), pod("a", 8, **MOUNT)], {"a": 1}),
+            ([queued_job("b", 1, 8, **MOUNT), "settle"], {"a": 1}),
+            ([queued_job("c", 1, 8)], {"a": 1, "c": 1}),
+            ([queued_job("d", 1, 8), "settle"], {"a": 1, "c": 1}),
+            (["remove_a"], {"b": 1, "c": 1}),
+        ],
+    ),
+    "label-does-not-preempt": Scenario(
+        ONE,
+        [
+            ([*volume("a"), urgent_job(**MOUNT)], {"b": 1}),
+            ([queued_job("c", 1, 8, label="critical"), "settle"], {"b": 1}),
+        ],
+    ),
+    "label-makes-no-victim": Scenario(
+        ONE, [([urgent_job(label="low")], {"b": 1}), ([pod("c", 8), "settle"], {"b": 1})]
+    ),
+    "label-leaves-the-class-to-preempt": Scenario(
+        ONE,
+        [
+            ([queued_job("a", 1, 8, label="critical")], {"a": 1}),
+            ([urgent_job(label="critical"), "settle"], {"b": 1}),
+        ],
+    ),
     "urgent-group": Scenario(
         THREE,
         [

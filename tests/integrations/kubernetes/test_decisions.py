@@ -1,22 +1,26 @@
 """Single reconciliations, with filled caches, a virtual clock and recorded calls."""
 
 from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH, PRIORITY_MEDIUM, Allocation
+from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH, PRIORITY_LOW, PRIORITY_MEDIUM, Allocation
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.caches.members import Members
 from raftalloc.integrations.kubernetes.caches.view import View
+from raftalloc.integrations.kubernetes.caches.volumes import project_claim
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.admission import project_resource_quota
 from raftalloc.integrations.kubernetes.model.jobs import project_job
 from raftalloc.integrations.kubernetes.model.nodes import project_node
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
+from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
+from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.scheduling import discovery, groups
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.workloads import sampling
@@ -48,6 +52,7 @@ class Controller:
             monkeypatch.setattr(pod_actions, name, getattr(self.actions, name))
         view = self.view = View(AsyncMock(), AsyncMock(), "test")
         view.pins_pods = False
+        view.client.allocator.explain.return_value = SimpleNamespace(blockers=[])
         view.restrictions.read = AsyncMock(return_value=SimpleNamespace(closed=self.closed))
         view.nodes.store("node", project_node(listed_node()))
         self.recorder, members = Mock(), Members(view, Mock())
@@ -119,6 +124,10 @@ class Controller:
         self.run(self.groups.serve(job.pod.group, pods, self.allocations, spare))
 
     @property
+    def request(self):
+        return build_request(self.view, *self.requester.submit.call_args.args)
+
+    @property
     def released(self):
         return {each.id for call in self.requester.release.call_args_list for each in call.args[1]}
 
@@ -163,13 +172,102 @@ def test_job_whose_next_pod_exceeds_a_resource_quota_is_suspended(controller):
     assert controller.events == ["WaitingForResourceQuota"]
 
 
-def test_job_that_creates_no_pod_is_requeued_after_the_longest_back_off(controller):
-    job = controller.add_job(status={"failed": 1})
+@pytest.mark.parametrize(
+    ("status", "is_kept"),
+    [({}, True), ({"startTime": "", "active": 2}, True), ({"startTime": ""}, False)],
+    ids=["not-tried", "created", "refused"],
+)
+def test_job_whose_pods_are_refused_gives_up_its_grant(controller, status, is_kept):
+    job = controller.add_job(parallelism=2, status=status)
+    controller.grant(job, 2)
     controller.serve(job)
-    controller.serve(job, after=groups.BACK_OFF_MAX_SECONDS)
+    controller.serve(job, after=groups.REFUSED_SECONDS)
+    assert controller.released == (set() if is_kept else {1, 2})
+
+
+def test_resumed_job_has_no_request_until_its_pods_exist(controller):
+    job = controller.add_job(status={"startTime": ""})
+    controller.serve(job)
+    controller.serve(job, after=2 * groups.BACK_OFF_MAX_SECONDS)
+    assert controller.events == ["WaitingForPods"]
+    assert not controller.requester.submit.called
+    controller.add_pod("accepted", job)
+    controller.serve(job)
+    assert controller.requester.submit.called
+
+
+@pytest.mark.parametrize(
+    ("pods", "labels", "is_evicted"),
+    [(1, {}, False), (2, {}, True), (2, {naming.PRIORITY_LABEL: "high"}, False)],
+    ids=["incomplete", "accepted", "labelled"],
+)
+def test_victim_leaves_only_for_accepted_pods_and_no_label(controller, pods, labels, is_evicted):
+    job = controller.add_job(parallelism=2, labels=labels)
+    for number in range(pods):
+        controller.add_pod(f"pod-{number}", job)
+    request = controller.queue(job, priority=PRIORITY_HIGH)
+    request.waiting_count = 2
+    victim = Allocation(id=9, preemptor_id=request.id)
+    allocator = controller.view.client.allocator
+    allocator.get_many.return_value = [victim, request]
+    review = PreemptorReview(controller.view, controller.members)
+    assert controller.run(review.confirm(victim)) == is_evicted
+    assert allocator.cancel.called == bool(labels)
+
+
+@pytest.mark.parametrize(
+    ("fields", "may_preempt"),
+    [
+        ({}, True),
+        ({"labels": {naming.PRIORITY_LABEL: "critical"}}, False),
+        ({"notes": {naming.FAILED_START_ANNOTATION: "true"}}, False),
+    ],
+)
+def test_request_does_not_preempt_with_a_label_or_a_failed_start(controller, fields, may_preempt):
+    controller.serve(controller.add_job(suspend=True, **fields))
+    assert controller.request.terms.non_preempting != may_preempt
+
+
+def test_grant_below_the_priority_class_is_exchanged(controller):
+    job = controller.add_job(suspend=True, labels={naming.PRIORITY_LABEL: "low"})
+    controller.grant(job, 1, priority=PRIORITY_LOW, fencing_token=1)
+    controller.serve(job)
+    assert controller.request.priority == PRIORITY_MEDIUM
+    assert controller.released == {1}
+
+
+@pytest.mark.parametrize(
+    ("phase", "storage_class", "is_usable"),
+    [("Bound", "", True), ("Pending", "on-demand", True), ("Pending", "mistyped", False)],
+)
+def test_job_has_no_request_until_its_claim_is_usable(controller, phase, storage_class, is_usable):
+    volumes = controller.view.volumes
+    volumes.claims.lists = volumes.classes.lists = 1
+    volumes.classes.store("on-demand", True)
+    job = controller.add_job(suspend=True, pod=MOUNT)
+    controller.serve(job)
+    assert controller.events == ["WaitingForVolume"]
+    body = {"metadata": {}, "spec": {"storageClassName": storage_class}, "status": {"phase": phase}}
+    volumes.claims.store("team/data", project_claim(body))
+    controller.serve(job)
+    assert controller.requester.submit.called == is_usable
+
+
+def test_bind_timeout_starts_once_a_gang_is_partly_bound(controller):
+    job = controller.add_job(parallelism=2)
+    pods = [controller.add_pod(f"pod-{each.id}", job, each) for each in controller.grant(job, 2)]
+    for pod in pods:
+        unbound = replace(pod, node="", nominated="node", unschedulable="Insufficient cpu")
+        controller.view.pods.store(pod.key, unbound)
+    controller.serve(job)
+    controller.serve(job, after=BIND_SECONDS)
+    controller.view.pods.store(pods[0].key, pods[0])
+    controller.serve(job)
     assert controller.events == []
     controller.serve(job, after=BIND_SECONDS)
-    assert controller.events == ["Requeued"]
+    assert "Requeued" in controller.events
+    ((_, patch),) = controller.patches
+    assert naming.FAILED_START_ANNOTATION in patch["metadata"]["annotations"]
 
 
 @pytest.mark.parametrize("cause", ["success", "cordon", "timeout"])
@@ -261,13 +359,12 @@ def test_restart_resets_only_the_priority_of_a_removed_label(controller, was_lab
     assert [call.args[0].priority for call in calls] == [PRIORITY_MEDIUM] * was_labelled
 
 
-def test_priority_label_is_recorded_and_says_that_it_cannot_preempt_with_a_claim(controller):
-    job = controller.add_job(suspend=True, pod=MOUNT, labels={naming.PRIORITY_LABEL: "high"})
+def test_priority_label_is_recorded(controller):
+    job = controller.add_job(suspend=True, labels={naming.PRIORITY_LABEL: "high"})
     controller.queue(job)
     controller.serve(job)
     ((_, patch),) = controller.patches
     assert naming.LABELLED_ANNOTATION in patch["metadata"]["annotations"]
-    assert controller.events == ["InvalidLabel"]
 
 
 def test_similar_jobs_share_one_sample(controller):

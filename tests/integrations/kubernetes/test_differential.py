@@ -12,7 +12,8 @@ from itertools import count
 
 import pytest
 
-from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, QUEUED, SCENARIOS
+from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
+from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, SCENARIOS
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import eventually, node_body
@@ -20,6 +21,8 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
+SETTLE_ROUNDS = 12
+"""The observations within which a needless eviction would show."""
 RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 # kube-scheduler can repeat a preemption before its cache shows the first victim as terminating.
 # It breaks ties by start time, so without distinct ones it would choose another victim each time.
@@ -47,6 +50,7 @@ class Run:
         self.unreachable_node = ""
         self.is_autoscaled = False
         self.is_completing = False
+        self.rounds_to_settle = 0
         for options in SCENARIOS[name].nodes:
             self.add_node(**options)
 
@@ -85,6 +89,13 @@ class Run:
     def limit_cpu(self):
         cli(self.system, f"quota set {self.name} cpu=12")
 
+    def settle(self):
+        self.rounds_to_settle = SETTLE_ROUNDS
+
+    def remove_a(self):
+        path = f"api/v1/namespaces/{self.name}/pods"
+        self.plane.delete(path, labelSelector="app=a", gracePeriodSeconds=0)
+
     def autoscale(self):
         self.is_autoscaled = True
 
@@ -111,7 +122,7 @@ class Run:
     def create(self, path, body):
         text, path = json.dumps(body).replace("$", self.name), path.replace("$", self.name)
         if not self.is_gated:
-            text = text.replace(json.dumps(GATES), "[]").replace(json.dumps(QUEUED), "{}")
+            text = text.replace(json.dumps(GATES), "[]").replace(QUEUE_LABEL, "plain")
             text = text.replace('"suspend": true', '"suspend": false')
         name = self.plane.create(path, json.loads(text))["metadata"]["name"]
         self.cleanup.callback(self.plane.delete, f"{path}/{name}", propagationPolicy="Background")
@@ -129,6 +140,9 @@ class Run:
             self._scale_up(pods)
         self.is_charged = self.bound == allocations
         if self.running != self.wanted or not self.is_charged:
+            return False
+        if self.rounds_to_settle:
+            self.rounds_to_settle -= 1
             return False
         if not self.steps:
             return not (self.is_completing and self.has_unfinished_job())

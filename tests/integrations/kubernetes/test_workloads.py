@@ -86,7 +86,8 @@ def test_preemption_suspends_a_job_without_failing_it(site, add_job):
     queue_job(site, "urgent", 1, pod=URGENT)
     assert site.await_event("train", "Preempted") == "Preempted for Job urgent"
     eventually(lambda: terminating(site) == first)
-    assert has_condition(site, "urgent", "Suspended")
+    (preemptor,) = site.pods().keys() - first
+    assert site.is_gated(preemptor)
     site.remove(*first)
     site.await_agreement(1)
     finish(site)

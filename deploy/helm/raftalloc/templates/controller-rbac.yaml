@@ -17,7 +17,7 @@ rules:
     resources: [nodes]
     verbs: [get, list, watch]
   - apiGroups: [""]
-    resources: [limitranges, namespaces, resourcequotas, services]
+    resources: [limitranges, namespaces, persistentvolumeclaims, resourcequotas, services]
     verbs: [list, watch]
   # Its UID identifies this Kubernetes cluster.
   - apiGroups: [""]
@@ -44,6 +44,9 @@ rules:
     verbs: [patch]
   - apiGroups: [scheduling.k8s.io]
     resources: [priorityclasses]
+    verbs: [list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [storageclasses]
     verbs: [list, watch]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]

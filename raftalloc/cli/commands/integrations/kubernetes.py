@@ -45,8 +45,7 @@ def kubernetes(
         typer.Option(
             metavar="DURATION",
             parser=seconds_parser(1.0),
-            help="Time after which a granted pod that kube-scheduler refuses frees its node, "
-            "and a group is requeued.",
+            help="Time after which a Job or group is requeued if only some of the pods that it needs are bound.",
         ),
     ] = 60.0,
     ready_timeout: Annotated[

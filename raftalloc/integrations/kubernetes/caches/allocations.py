@@ -72,6 +72,9 @@ class AllocationCache:
     def victims(self, preemptor: int) -> list[Allocation]:
         return self._collect(self._by_preemptor.get(preemptor, ()))
 
+    def victims_of(self, agent: str) -> list[Allocation]:
+        return [victim for request in self.of(agent) for victim in self.victims(request.id)]
+
     def of_groups(self) -> list[Allocation]:
         return self._collect(self._by_kind.get("group", ()))
 

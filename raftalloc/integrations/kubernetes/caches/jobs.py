@@ -196,6 +196,11 @@ class Jobs:
         job = self.owner_of(pod)
         return job.priority if job else PRIORITY_UNSPECIFIED
 
+    def is_labelled(self, pod: Pod) -> bool:
+        """Return whether a pod's request may stem from its Job's present or past priority label."""
+        job = self.owner_of(pod)
+        return job is not None and (job.was_labelled or bool(job.priority))
+
     def expected(self, job: Job, members: Collection[Pod]) -> list[Pod]:
         """Return an `ExpectedPod` for each pod that a Job lacks among its group's `members`."""
         own = [pod for pod in members if pod.owner == job.pod.uid]

@@ -30,9 +30,12 @@ class Members:
         self._used: dict[str, dict[int, bool]] = {}
         """For each group, the allocations that its pods have named, and whether that pod succeeded."""
         view.pods.subscribe(self._on_pod)
-        view.allocations.subscribe(lambda allocation: self._on_allocation(allocation.agent_id))
+        view.allocations.subscribe(self._on_allocation)
 
-    def _on_allocation(self, agent: str) -> None:
+    def _on_allocation(self, allocation: Allocation) -> None:
+        if preemptor := self._view.allocations.get(allocation.preemptor_id):
+            self._changed(preemptor.agent_id)
+        agent = allocation.agent_id
         if not self._view.allocations.of(agent):
             self._departed.discard(agent)
         self._changed(agent)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftalloc.integrations.kubernetes.model.placement_rules import DEFAULT_SCHEDULER
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -13,6 +16,12 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 T = TypeVar("T")
+_NO_USABLE_NODE: Final = re.compile(r"0/(\d+) nodes are available: \1 Preemption is not helpful")
+"""kube-scheduler's report that no node would take a pod even if other pods left."""
+_OCCUPIED_NODE: Final = re.compile(
+    "Insufficient|Too many|free ports|anti-affinity|spread|volume count"
+)
+"""Its reasons that other pods cause. It makes no such report on a pod that may not preempt."""
 
 
 class Occupancy:
@@ -31,6 +40,8 @@ class Occupancy:
         self._by_node: dict[str, dict[str, Pod]] = {}
         self._repelled: Counter[PodSelector] = Counter()
         """The selectors of the pods' required anti-affinity."""
+        self._schedulers = {DEFAULT_SCHEDULER}
+        """The names of the schedulers that are known to exist."""
         self.priorities: Counter[int] = Counter()
         self.unmanaged_priorities: Counter[int] = Counter()
         self.pods_by_allocation: Counter[int] = Counter()
@@ -42,6 +53,16 @@ class Occupancy:
 
     def unbound(self) -> Collection[Pod]:
         return self.on("")
+
+    def lacks_scheduler(self, pod: Pod) -> bool:
+        """Return whether a pod names a scheduler that has neither bound nor refused any pod."""
+        return pod.scheduler not in self._schedulers
+
+    def is_stranded(self, pod: Pod) -> bool:
+        """Return whether an ungated pod waits for something other than free capacity."""
+        if "preemptionPolicy=Never" in pod.unschedulable:
+            return not _OCCUPIED_NODE.search(pod.unschedulable)
+        return self.lacks_scheduler(pod) or bool(_NO_USABLE_NODE.search(pod.unschedulable))
 
     def is_constrained(self, pod: Pod) -> bool:
         """Return whether a gated pod is subject to rules that raftalloc does not model."""
@@ -65,6 +86,8 @@ class Occupancy:
         if new and not (new.gated or new.has_succeeded):
             self._by_node.setdefault(new.node, {})[key] = new
             self._count(new, 1)
+            if new.node or new.unschedulable:
+                self._schedulers.add(new.scheduler)
 
     def _count(self, pod: Pod, change: int) -> None:
         adjust_count(self.pods_by_allocation, pod.allocation_id, change)

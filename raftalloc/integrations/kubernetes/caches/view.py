@@ -13,6 +13,7 @@ from raftalloc.integrations.kubernetes.caches.jobs import Jobs
 from raftalloc.integrations.kubernetes.caches.occupancy import Occupancy
 from raftalloc.integrations.kubernetes.caches.restrictions import RestrictionReader
 from raftalloc.integrations.kubernetes.caches.services import Services
+from raftalloc.integrations.kubernetes.caches.volumes import Volumes
 from raftalloc.integrations.kubernetes.model.nodes import project_node
 from raftalloc.integrations.kubernetes.model.pods import Pod, project_pod
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
@@ -33,6 +34,7 @@ class View:
         self.pods: Cache[Pod] = Cache(api, PODS, self.project_pod)
         self.occupancy = Occupancy(self.pods)
         self.services = Services(api)
+        self.volumes = Volumes(api)
         self.allocations = AllocationCache(client, cluster)
         self.restrictions = RestrictionReader(
             client, cluster, self.nodes, self.occupancy, self.allocations
@@ -73,7 +75,7 @@ class View:
     def problem(self) -> str:
         """The reason why the nodes, pods or allocations may be stale, or "".
 
-        It does not cover `jobs` and `services`.
+        It does not cover `jobs`, `services` and `volumes`.
         """
         return self.nodes.problem or self.pods.problem or self.allocations.follower.problem
 
@@ -81,8 +83,10 @@ class View:
         """Wait until every cache has been filled once."""
         for source in (self.nodes, self.pods, self.jobs, self.services, self.allocations.follower):
             await source.synced.wait()
+        await self.volumes.synced()
 
     async def run(self) -> None:
+        follower = self.allocations.follower
         await run_components(
-            [self.nodes, self.pods, self.jobs, self.services, self.allocations.follower]
+            [self.nodes, self.pods, self.jobs, self.services, self.volumes, follower]
         )

@@ -63,6 +63,7 @@ class Job:
         queue: The value of its queue label, or "".
         priority_label: The value of its priority label, or None.
         was_labelled: Whether a pending request of the Job has ever had that label's priority.
+        has_failed_start: Whether it has preempted, and then failed to start.
         membership: The labels and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
@@ -77,6 +78,8 @@ class Job:
         may_back_off: Whether the Job controller may be delaying its next pod after a failure.
         awaits_termination: Whether a terminating pod is replaced only once it has ended.
         has_stopped: Whether the Job controller has acted on the suspension.
+        has_start_time: Whether the Job controller has tried to create pods since the last resumption.
+        has_active_pods: Whether its status counts a pending, running or terminating pod.
         queued_after: The Unix time before which it is not requested again.
     """
 
@@ -87,6 +90,7 @@ class Job:
     queue: str
     priority_label: str | None
     was_labelled: bool
+    has_failed_start: bool
     membership: Object
     is_prepared: bool
     has_own_group: bool
@@ -103,6 +107,7 @@ class Job:
     is_suspended: bool
     has_stopped: bool
     has_start_time: bool
+    has_active_pods: bool
     queued_after: float
 
     @property
@@ -110,6 +115,11 @@ class Job:
         """The priority that its label sets, or else 0."""
         name = find_keyword(self.priority_label, PRIORITIES)
         return PRIORITIES[name] if name else types_pb2.PRIORITY_UNSPECIFIED
+
+    @property
+    def has_created_nothing(self) -> bool:
+        """Whether its pods were refused by the API server, or are delayed by a back-off."""
+        return self.has_start_time and not (self.is_suspended or self.has_active_pods)
 
     def has_completed(self, index: str) -> bool:
         number = parse_whole_number(index)
@@ -164,6 +174,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         queue=metadata.get("labels", {}).get(naming.QUEUE_LABEL, ""),
         priority_label=metadata.get("labels", {}).get(naming.PRIORITY_LABEL),
         was_labelled=naming.LABELLED_ANNOTATION in metadata.get("annotations", {}),
+        has_failed_start=naming.FAILED_START_ANNOTATION in metadata.get("annotations", {}),
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=has_own_group,
@@ -181,6 +192,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         is_suspended=spec.get("suspend", False),
         has_stopped="Suspended" in conditions and not status.get("active"),
         has_start_time="startTime" in status,
+        has_active_pods=bool(status.get("active") or status.get("terminating")),
         queued_after=parse_time(metadata.get("annotations", {}).get(naming.QUEUED_ANNOTATION, "")),
     )
 

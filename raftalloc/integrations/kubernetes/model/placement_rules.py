@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+DEFAULT_SCHEDULER: Final = "default-scheduler"
 _SPREAD_OWNERS: Final = ("ReplicaSet", "StatefulSet", "ReplicationController")
 _PORTABLE_VOLUME_FIELDS: Final = frozenset(
     ("name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "nfs", "image")
@@ -36,9 +37,14 @@ def has_constraints(spec: Object) -> bool:
     return bool(
         has_pod_rules(spec)
         or spec.get("resourceClaims")
-        or spec.get("schedulerName", "default-scheduler") != "default-scheduler"
+        or spec.get("schedulerName", DEFAULT_SCHEDULER) != DEFAULT_SCHEDULER
         or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
     )
+
+
+def volume_claims(spec: Object) -> tuple[str, ...]:
+    sources = (volume.get("persistentVolumeClaim") for volume in spec.get("volumes", ()))
+    return tuple(source["claimName"] for source in sources if source)
 
 
 def has_pod_rules(spec: Object) -> bool:

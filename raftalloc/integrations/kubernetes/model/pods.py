@@ -78,6 +78,7 @@ class Gated:
         has_pod_rules: Whether some of those depend on the other pods of a node.
         has_preferences: Whether it ranks nodes by soft rules.
         has_claims: Whether it claims devices through dynamic resource allocation.
+        volume_claims: The names of its PersistentVolumeClaims.
     """
 
     is_last_gate: bool
@@ -93,6 +94,7 @@ class Gated:
     has_pod_rules: bool
     has_preferences: bool
     has_claims: bool
+    volume_claims: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,7 @@ class Pod:
         problem: The error in an annotation, or "".
         gated: Its requirements while it has the controller's gate, and otherwise None.
         allocation_id: The allocation that the pod was ungated for, or 0.
+        scheduler: The name of its scheduler.
         unschedulable: The scheduler's reason for giving the ungated pod no node, or "".
         requests: The effective requests without rounding, in thousandths by Kubernetes resource.
         priority: The value of its PriorityClass.
@@ -161,6 +164,7 @@ class Pod:
     problem: str
     gated: Gated | None
     allocation_id: int
+    scheduler: str
     unschedulable: str
     has_succeeded: bool
     requests: Mapping[str, int]
@@ -287,6 +291,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         problem=problem,
         gated=gated,
         allocation_id=allocation_id,
+        scheduler=spec.get("schedulerName", placement_rules.DEFAULT_SCHEDULER),
         unschedulable="" if node else _scheduler_objection(status),
         has_succeeded=phase == "Succeeded",
         requests=requests,
@@ -472,6 +477,7 @@ def _project_gated(
         has_pod_rules=placement_rules.has_pod_rules(spec),
         has_preferences=placement_rules.has_preferences(metadata, spec),
         has_claims=bool(spec.get("resourceClaims")),
+        volume_claims=placement_rules.volume_claims(spec),
     )
 
 

@@ -7,14 +7,15 @@ launcher and eight workers has two roles.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
-from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Terms
+from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Priority, Terms
 from raftalloc.core.model.placement_spec import ROLES_MAX
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.node_filter import translate_tolerations
+from raftalloc.integrations.kubernetes.model.pods import with_priority
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
@@ -37,12 +38,14 @@ class Demand:
             *exclusive*: rejected if its agent already has an allocation or a pending request.
         minimum: The fewest pods that may start, or 0 for all. Only a single role can have one.
         keeps_turn: Whether the pods were just granted at too small a size, and so go before their peers.
+        ignores_label: Whether the PriorityClass gives the priority, even if a Job has a priority label.
     """
 
     roles: Sequence[Sequence[Pod]]
     key: str = ""
     minimum: int = 0
     keeps_turn: bool = False
+    ignores_label: bool = False
 
     @property
     def pods(self) -> list[Pod]:
@@ -57,6 +60,14 @@ class Demand:
     def resources(self) -> dict[str, int]:
         """The amounts of the first member."""
         return _largest(self.roles[0])
+
+    def without_preemption(self) -> Demand:
+        """Return the demand as if its pods had `preemptionPolicy: Never`."""
+        roles = [
+            [with_priority(pod, pod.priority, may_preempt=False) for pod in role]
+            for role in self.roles
+        ]
+        return replace(self, roles=roles)
 
     def is_served_by(self, pending: Allocation, *, may_exceed: bool = False) -> bool:
         """Return whether this is a pending request that still asks for the right amounts, or `may_exceed` them.
@@ -85,7 +96,7 @@ class Demand:
             # The namespace is the quota to charge. The workflow ID marks this cluster's allocations.
             agent_type=self.roles[0][0].namespace,
             workflow_id=cluster,
-            priority=max(spec.priority for spec in specs),
+            priority=class_priority(self.pods),
             resources=first.resources,
             constraints=first.constraints,
             count=len(specs),
@@ -167,6 +178,11 @@ def _to_role(pods: Sequence[Pod], cluster: str, taints: Iterable[Taint]) -> Term
         constraints=constraints,
         tolerations=translate_tolerations(spec.tolerations, taints),
     )
+
+
+def class_priority(pods: Iterable[Pod]) -> Priority.ValueType:
+    """Return the highest priority that the PriorityClasses of gated pods give."""
+    return max(requirements(pod).priority for pod in pods)
 
 
 def requirements(pod: Pod) -> Gated:

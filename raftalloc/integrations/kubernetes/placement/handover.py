@@ -14,7 +14,8 @@ For example, a full node runs only an unmanaged low-priority pod. raftalloc sees
 a high-priority request would wait forever. After the handover, kube-scheduler preempts that pod.
 
 *Unmodelled rules* are those that only kube-scheduler evaluates, such as pod affinity and host ports. A
-pod that has them is *constrained*. An option is *hidden* if raftalloc could not grant the same.
+pod that has them is *constrained*. So is one whose Job has a priority label, since its ordinary request
+never preempts either. An option is *hidden* if raftalloc could not grant the same.
 
 `watch` notes a blocked agent (a pod or group). A periodic *sweep* finds a reason, checks the quota,
 stores an `Approval`, and has the request resubmitted with it. Nothing is handed over before rules
@@ -36,10 +37,14 @@ from raftalloc.core.model.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import UNKNOWN_KIND
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.integrations.kubernetes.model.pods import is_provided
-from raftalloc.integrations.kubernetes.placement.demand import build_demand, requirements
-from raftalloc.integrations.kubernetes.placement.prediction import Prediction, shape
+from raftalloc.integrations.kubernetes.placement.demand import (
+    build_demand,
+    class_priority,
+    requirements,
+)
+from raftalloc.integrations.kubernetes.placement.prediction import Prediction, find_shield, shape
 from raftalloc.integrations.kubernetes.placement.requests import build_request
-from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, monotonic
+from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, monotonic, unix_time
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -84,6 +89,7 @@ class Approval:
     def apply(self, request: AllocateRequest) -> AllocateRequest:
         """Turn an ordinary request into an unplaced one, in place, and return it."""
         request.terms.unplaced = True
+        request.priority = class_priority(self.pods)
         if minimum := request.terms.gang_min:
             # The approval covers only an elastic Job's essential pods. The others follow singly.
             request.count = minimum
@@ -132,6 +138,7 @@ class Handover:
         """Whether the queue settings allow preemption of lower priorities."""
         self._reclaims = False
         """Whether they allow preemption to take back borrowed quota."""
+        self._min_run_ms = 0
         self._lock = asyncio.Lock()
         self._unapproved_since: dict[str, float] = {}
         """When each agent was first seen with an unplaced allocation that this instance did not approve."""
@@ -188,6 +195,7 @@ class Handover:
         settings = (await self._view.client.queue.get_queue()).settings
         self._preempts = settings.preemption == QueueSettings.PREEMPTION_LOWER_PRIORITY
         self._reclaims = settings.reclaim > QueueSettings.RECLAIM_NONE
+        self._min_run_ms = settings.min_run_ms
 
     async def _sweep(self, _key: str) -> None:
         """Drop the outdated approvals, then review every blocked request."""
@@ -235,6 +243,7 @@ class Handover:
     async def _consider(self, agent: str, pods: Sequence[Pod]) -> bool:
         """Approve a handover if there is a reason and enough quota. Return whether it was approved."""
         is_constrained = any(map(self._view.occupancy.is_constrained, pods))
+        is_constrained |= any(map(self._view.jobs.is_labelled, pods))
         # Everything about the pods that the review depends on.
         key = is_constrained, bool(pods[0].group), *map(shape, pods)
         async with self._lock:
@@ -283,8 +292,12 @@ class Handover:
     ) -> bool:
         """Return whether the predicted victims lack the protections that kube-scheduler would ignore."""
         victims = [pod for option in options for pod in option.victims if pod.allocation_id]
+        shields = filter(None, (find_shield(self._view, pods[0], victim) for victim in victims))
+        if any(shield.granted_ms + self._min_run_ms > unix_time() * 1000 for shield in shields):
+            return False
         if not any(option.is_hidden for option in options):
             request = build_request(self._view, agent, build_demand(pods, has_roles=True))
+            request.priority = class_priority(pods)
             request.terms.non_preempting = False
             explain_request = ExplainRequest(request=request, without_estimate=True)
             explanation = await self._view.client.allocator.explain(explain_request)
@@ -321,6 +334,9 @@ class Handover:
             return not approval.must_preempt
         # Do not preempt for a pod that needs a kind that no node has yet.
         return can_preempt(explanation) and not approval.unknown_kinds
+
+    def may_get_new_node(self, pod: Pod) -> bool:
+        return not self._headroom.keys().isdisjoint(pod.resources)
 
     def _has_headroom(self, pods: Sequence[Pod]) -> bool:
         """Return whether the headroom covers the pods and every other admitted pod that lacks a node."""
@@ -366,6 +382,12 @@ def can_preempt(explanation: ExplainResponse) -> bool:
     """Return whether victims would let an explained request start."""
     rules = [blocker.rule for blocker in explanation.blockers if blocker.code == "PREEMPTION"]
     return "possible" in rules
+
+
+def can_preempt_soon(explanation: ExplainResponse) -> bool:
+    """Return whether an explained request can preempt, now or once a protection has expired."""
+    is_protected = any(blocker.rule in _PROTECTIONS for blocker in explanation.blockers)
+    return is_protected or can_preempt(explanation)
 
 
 def _review_order(blocked: tuple[str, Sequence[Pod]]) -> tuple[int, str, str]:

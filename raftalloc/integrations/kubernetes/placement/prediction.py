@@ -20,12 +20,14 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.core.model.quantities import DEVICE_UNITS, DEVICES_PER_NODE_MAX, GPU
+from raftalloc.integrations.kubernetes.model.pods import parse_time, priority_class, subpriority
 from raftalloc.integrations.kubernetes.placement.demand import requirements
 from raftalloc.integrations.kubernetes.runtime.workqueue import unix_time
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
+    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.restrictions import Restrictions
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.nodes import Node
@@ -36,8 +38,8 @@ class Option(NamedTuple):
     """A node that fits a pod once `victims` have left.
 
     Attributes:
-        is_hidden: Whether raftalloc could not grant the same. A victim may be unmanaged, the node
-            cordoned, or its registered capacity too small.
+        is_hidden: Whether raftalloc could not grant the same. A victim may be unmanaged or
+            shielded (see `find_shield`), the node cordoned, or its registered capacity too small.
     """
 
     node: str
@@ -143,7 +145,9 @@ class Prediction:
                 return None
         # raftalloc can preempt only pods that have an allocation, and sees only rounded capacity.
         if victims:
-            is_hidden = not all(victim.is_managed for victim in victims)
+            is_hidden = any(
+                not victim.is_managed or find_shield(self._view, pod, victim) for victim in victims
+            )
         else:
             is_hidden = _exceeds_registration(node, pod, others)
         return Option(node.name, victims, is_hidden or bool(node.cordon_reason))
@@ -151,7 +155,20 @@ class Prediction:
     def _may_preempt(self, pod: Pod, other: Pod) -> bool:
         is_lower = other.priority < pod.priority and requirements(pod).may_preempt
         is_stuck = other.allocation_id in self._stuck or other.is_abandoned(self._now)
-        return is_lower and not is_stuck
+        if is_stuck or not is_lower:
+            return False
+        # Work that a label has put ahead of the waiting pod must not start only to be evicted for it.
+        shield = find_shield(self._view, pod, other)
+        return not (shield and shield.granted_ms // 1000 > parse_time(pod.created))
+
+
+def find_shield(view: View, preemptor: Pod, victim: Pod) -> Allocation | None:
+    """Return a victim's allocation if a priority label has put it beyond a preemptor's reach in raftalloc."""
+    allocation = view.allocations.get(victim.allocation_id)
+    if allocation is None or not view.jobs.is_labelled(victim):
+        return None
+    rank = priority_class(preemptor.priority), subpriority(preemptor.priority)
+    return allocation if (allocation.priority, subpriority(victim.priority)) >= rank else None
 
 
 def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:

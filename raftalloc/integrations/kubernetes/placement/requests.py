@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.model.pods import subpriority
 from raftalloc.integrations.kubernetes.model.quantities import is_gpu_slice
-from raftalloc.integrations.kubernetes.placement.demand import requirements
+from raftalloc.integrations.kubernetes.placement.demand import class_priority, requirements
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -24,7 +24,11 @@ def build_request(
 ) -> AllocateRequest:
     taints = (taint for node in view.nodes.items.values() for taint in node.taints)
     request = demand.to_request(agent, view.cluster, taints, avoided)
-    request.priority = find_priority(view, demand.pods)
+    priority = find_priority(view, demand.pods)
+    # A label only orders the queue. `handover` lets the pods preempt by their PriorityClass.
+    request.terms.non_preempting |= priority != class_priority(demand.pods)
+    if not demand.ignores_label:
+        request.priority = priority
     # The request itself describes the first role, and its terms list the others.
     model_fields = [request.gpu_models, *(role.gpu_models for role in request.terms.roles)]
     for model_field, pods in zip(model_fields, demand.roles, strict=True):

@@ -49,6 +49,12 @@ class VictimReview:
             return False
         return self._stuck_until.get(allocation_id, 0) > monotonic()
 
+    def awaits_eviction(self, victim: Allocation) -> bool:
+        """Return whether a victim has a pod that is not terminating yet."""
+        occupancy = self._view.occupancy
+        pods = (*occupancy.on(victim.node_id), *occupancy.unbound())
+        return any(pod.owns(victim) and not pod.is_deleting for pod in pods)
+
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
         # No other victims can be chosen before rules version 3, or for an exceeded quota or budget,

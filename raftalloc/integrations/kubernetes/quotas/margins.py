@@ -33,7 +33,8 @@ class Margins:
 async def measure_margins(view: View) -> defaultdict[str, Margins]:
     """Return the margins by namespace.
 
-    `rounding` includes the pods that queued Jobs will create. `gated` counts only pods that exist.
+    `rounding` includes the pods that queued Jobs will create. `gated` includes them only for a Job
+    that has victims, because it must create its pods before those leave.
     """
     await view.synced()
     margins: defaultdict[str, Margins] = defaultdict(Margins)
@@ -43,7 +44,11 @@ async def measure_margins(view: View) -> defaultdict[str, Margins]:
     for pod, count in chain(pods_outside_jobs, view.jobs.all_expected()):
         for kind, added in zip(("memory", "disk"), pod.rounding, strict=True):
             margins[pod.namespace].rounding[kind] += count * added
-    for pod in pods:
-        if pod.gated:
-            margins[pod.namespace].gated.update({**pod.resources, ALLOCATIONS: 1})
+    gated = [pod for pod in pods if pod.gated]
+    created = Counter(pod.owner for pod in gated)
+    for pod, count in view.jobs.all_expected():
+        if view.allocations.victims_of(pod.group):
+            gated += [pod] * (count - created[pod.uid])
+    for pod in gated:
+        margins[pod.namespace].gated.update({**pod.resources, ALLOCATIONS: 1})
     return margins

@@ -108,6 +108,11 @@ def _describe_requirement(requirement: Requirement, candidates: Collection[Node]
     return f"no node matches the node selector {wanted}; {found}"
 
 
+def describe_unbound(pod: Pod, seconds: float) -> str:
+    cause = pod.unschedulable or f"the scheduler {pod.scheduler} has not tried"
+    return f"The pod was not bound within {seconds:g}s: {cause}"
+
+
 def describe_preemptor(view: View, victim: Pod, allocation: Allocation) -> str:
     """Say for what a pod is preempted. Only a workload of its own namespace is named."""
     if allocation.preemptor_id <= 0:

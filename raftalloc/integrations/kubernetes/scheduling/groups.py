@@ -15,6 +15,9 @@ those allocations. For a Job with a parallelism of 2:
     Job suspended, no pods     two expected pods form a gang, which is requested
     gang granted               the Job is resumed, and the two allocations stay spare
     both gated pods created    each is paired with an allocation, and both are ungated
+
+No victim leaves for an expected pod (see `placement.preemptors`), so a Job that preempts is resumed
+before its grant. A resumed Job that does not create its pods holds nothing until they exist.
 """
 
 from __future__ import annotations
@@ -30,7 +33,16 @@ from raftalloc.integrations.kubernetes.model.admission import measure_quota_usag
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod, count_wanted
 from raftalloc.integrations.kubernetes.model.pods import parse_time
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
-from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
+from raftalloc.integrations.kubernetes.runtime.workqueue import (
+    CATCH_UP_SECONDS,
+    monotonic,
+    unix_time,
+)
+from raftalloc.integrations.kubernetes.scheduling.causes import describe_unbound
+from raftalloc.integrations.kubernetes.scheduling.supervisor import (
+    SILENT_SCHEDULER_FACTOR,
+    UNSCHEDULABLE_SECONDS,
+)
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
 from raftalloc.integrations.kubernetes.workloads.quota_room import Need, QuotaRoom
 from raftalloc.integrations.kubernetes.workloads.sampling import Sampler
@@ -51,8 +63,14 @@ if TYPE_CHECKING:
 
 SUSPEND_AFTER_SECONDS: Final = 2.0
 """A Job whose pods have the gate is suspended only after this wait, since caches lag."""
-INCOMPLETE_SECONDS: Final = 10.0
-"""A waiting Job that creates none of its missing pods for this long may be short of ResourceQuota."""
+REFUSED_SECONDS: Final = 0.5
+"""A Job keeps its request this long after it has tried, and created no pod."""
+INCOMPLETE_SECONDS: Final = 5.0
+"""A Job that has created some of its pods keeps its request this long without another."""
+PUBLISH_SECONDS: Final = 8.0
+"""A Job keeps its victims this long without room for its pods, which a published ResourceQuota adds."""
+BOOT_SECONDS: Final = 900.0
+"""The bind timeout of a pod that waits for a new machine: the Cluster Autoscaler's own default limit."""
 QUOTA_LAG_SECONDS: Final = 5.0
 """A granted Job waits this long for room in a ResourceQuota, whose usage lags behind the pods."""
 CREATION_SECONDS: Final = 10.0
@@ -111,6 +129,8 @@ class GroupScheduler:
         """For each group, the UIDs of the members that make their own request."""
         self._since: dict[str, dict[Hashable, float]] = {}
         """For each group, `_Group.since` of its last reconciliation."""
+        self._without_room: set[str] = set()
+        """The groups that do not preempt, because a ResourceQuota would refuse their pods."""
         self._room = QuotaRoom(self._jobs.admission.quotas, self._queue.add)
         self._jobs.subscribe(self._queue.add)
 
@@ -129,6 +149,8 @@ class GroupScheduler:
         by_id = {allocation.id: allocation for allocation in allocations}
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
+        if self._view.allocations.victims_of(agent) or any(pod.nominated for pod in pods):
+            self._requeuer.note_preemption(agent)
         await self._drop_repeats(group)
         running = [pod for pod in pods if self._is_running(pod, by_id)]
         is_started = bool(running) or self._has_pending_single(group)
@@ -144,6 +166,8 @@ class GroupScheduler:
         if not (pods or jobs):
             del self._since[agent]
             del self._singles[agent]
+            self._without_room.discard(agent)
+            await self._requeuer.forget_preemption(agent)
 
     def _has_pending_single(self, group: _Group) -> bool:
         """Return whether a Job with a minimum of 1 has pods in the queue, which keep their turns.
@@ -215,6 +239,7 @@ class GroupScheduler:
             else:
                 members = self._members.of(agent)
                 self._jobs.record_sample(job, members)
+                self._sampler.publish(job)
                 waiting += self._jobs.expected(job, members)
         # Keep each Job's pods together, in case several Jobs use the group's name in turn.
         job_order = {job.pod.uid: (job.pod.created, job.pod.name) for job in jobs}
@@ -276,70 +301,108 @@ class GroupScheduler:
         if delay := self._requeuer.delay(agent):
             self._queue.add_after(agent, delay)
         demand = build_demand(gang.pods, has_roles=may_differ, minimum=gang.minimum)
-        if delay or not gang.pods or self._still_lacks_room(group, demand):
+        lacks_volume = requester.lacks_volume(agent, gang.pods)
+        if delay or lacks_volume or not gang.pods or self._still_lacks_room(group, demand):
             requester.waits.stop(agent)
             await self._release_others(group, [])
             await self._suspend(group)
+            return
+        if self._lacks_pods(group, demand):
+            await self._await_creation(group, demand)
+            return
+        if await requester.restore_priority(agent, demand, group.spare):
             return
         pairs = match(demand.pods, group.spare, requester.fits)
         if len(pairs) >= len(demand.essential_pods):
             await self._admit(group, pairs, len(demand.essential_pods))
             return
-        if not group.spare and await self._sample(group, demand):
-            return
-        if not group.spare and self._is_creating(group):
-            await self._await_creation(group, demand)
-        else:
+        if not await self._may_preempt(group, demand):
+            demand = demand.without_preemption()
+        if group.spare or not await self._sample(group, demand):
             await self._request(group, demand)
 
-    def _is_creating(self, group: _Group) -> bool:
-        """Return whether a started Job that needs only one pod has yet to create it.
+    def _lacks_pods(self, group: _Group, demand: Demand) -> bool:
+        """Return whether a resumed Job must create pods before the group may have a request.
 
-        A grant would lie idle for as long as Kubernetes backs off, and be out of date by then.
+        A grant would lie idle for as long as Kubernetes refuses the pods or backs off.
         """
-        if len(group.jobs) != 1 or not all(isinstance(pod, ExpectedPod) for pod in group.waiting):
-            return False
-        (job,) = group.jobs
-        if self._sampler.is_recent(job) and self._jobs.sample_of(job) is None:
-            return False  # It was resumed only for a sample.
-        is_started = job.is_prepared and not (job.is_suspended or job.may_wait_gated)
-        return is_started and 1 in (job.minimum, job.wanted)
+        missing = Counter(
+            pod.uid for pod in demand.essential_pods
+        )  # Expected pods have a Job's UID.
+        for job in group.jobs:
+            if job.is_suspended or not missing[job.pod.uid] or self._jobs.ungrouped(job):
+                continue
+            if not group.spare and (job.is_prepared or job.has_created_nothing):
+                return True
+            seconds = INCOMPLETE_SECONDS if job.has_start_time else self._timeout(group)
+            if job.has_created_nothing:
+                seconds = REFUSED_SECONDS
+            if self._has_persisted(group, (job.pod.uid, missing[job.pod.uid], seconds), seconds):
+                return True
+        return False
 
     async def _await_creation(self, group: _Group, demand: Demand) -> None:
-        """Suspend a Job whose next pod is refused or overdue, so that its deadline stops."""
-        self._queue.add_after(group.agent, QUOTA_LAG_SECONDS)
-        need = self._measure(group, demand.essential_pods)
-        shortage = self._room.find_shortage(group.agent, need)
-        if shortage and self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
-            reason = "WaitingForResourceQuota"
-            await self._requeuer.suspend(group.jobs[0], reason, shortage, warning=False)
-        else:
-            await self._requeue_if_overdue(group, len(group.waiting))
-
-    async def _requeue_if_overdue(self, group: _Group, missing: int) -> bool:
-        """Requeue a group that has lacked this many pods for the timeout, and return whether it has."""
+        """Release everything, and leave the Jobs to retry unless they are short of ResourceQuota."""
+        agent = group.agent
+        self._requester.waits.stop(agent)
+        await self._release_others(group, [])
+        self._queue.add_after(agent, QUOTA_LAG_SECONDS)
+        missing = [pod for pod in demand.essential_pods if isinstance(pod, ExpectedPod)]
+        if shortage := self._room.find_shortage(agent, self._measure(group, missing)):
+            if self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
+                for job in group.jobs:
+                    await self._requeuer.suspend(
+                        job, "WaitingForResourceQuota", shortage, warning=False
+                    )
+            return
+        message = "The Job is queued once it has created its pods; see its other events"
+        if self._has_persisted(group, ("missing", len(missing)), SUSPEND_AFTER_SECONDS):
+            self._requester.report(agent, missing, "WaitingForPods", message, warning=True)
+        # Partly created gangs could each hold the ResourceQuota that the other needs.
+        is_partial = len(missing) < len(demand.essential_pods)
         timeout = self._timeout(group)
-        if not self._has_persisted(group, ("missing", missing), timeout):
+        if is_partial and self._has_persisted(group, ("missing", len(missing)), timeout):
+            problem = f"{len(missing)} pods were not created within {timeout:g}s"
+            await self._requeuer.requeue(agent, f"{problem}; see the Job's other events")
+
+    async def _may_preempt(self, group: _Group, demand: Demand) -> bool:
+        """Return whether the group's next request may preempt. Replace one that has regained room."""
+        agent = group.agent
+        if self._requeuer.has_failed_start(agent, demand.pods):
+            message = "The pods preempted other work and then failed to start, so they wait for free resources"
+            self._requester.report(agent, demand.pods, "NotPreempting", message, warning=True)
             return False
-        problem = f"{missing} pods were not created within {timeout:g}s"
-        await self._requeuer.requeue(group.agent, f"{problem}; see the Job's other events")
-        self._queue.add_after(group.agent, _RECHECK_SECONDS)
+        need = self._measure(group, demand.essential_pods)
+        if self._room.exceeds_limit(need):
+            self._without_room.add(agent)
+        if agent not in self._without_room:
+            return True
+        if shortage := self._room.find_shortage(agent, need):
+            self._requester.report(agent, demand.pods, "WaitingForResourceQuota", shortage)
+            self._queue.add_after(agent, QUOTA_LAG_SECONDS)
+            return False
+        self._without_room.remove(agent)
+        await self._requester.resubmit(agent)
         return True
 
     async def _sample(self, group: _Group, demand: Demand) -> bool:
         """Resume the Jobs whose real pods must be seen first. Return whether to wait for those."""
         agent = group.agent
         sampler = self._sampler
-        if seconds := max(map(sampler.seconds_left, group.jobs), default=0):
-            self._queue.add_after(agent, seconds)
+        if any(map(sampler.awaits_similar, group.jobs)):
+            self._queue.add_after(agent, _RECHECK_SECONDS)
             return True
         if [job for job in group.jobs if sampler.borrow(job)]:
             self._queue.add(agent)  # The demand has changed.
             return True
         owners = {pod.owner for pod in demand.pods}
         is_rejected = self._requester.is_rejected(agent)
-        jobs = (job for job in group.jobs if job.pod.uid in owners)
+        jobs = [job for job in group.jobs if job.pod.uid in owners]
         due = [job for job in jobs if sampler.is_due(job, is_rejected=is_rejected)]
+        unproven = [job for job in jobs if job.is_suspended and not sampler.was_sampled(job)]
+        # The victims may be other clients, which leave on their notice.
+        if unproven and not due and await self._requester.would_preempt(agent, demand):
+            due = unproven
         first_pods = [job.pod for job in due]
         if not due or self._room.find_shortage(agent, self._measure(group, first_pods)):
             return False
@@ -373,8 +436,33 @@ class GroupScheduler:
         elif has_grant and not is_mispredicted:
             requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
         await self._release_others(group, pending)
+        if pending and await self._create_for_victims(group, demand):
+            return
         if not any(allocation.state == Allocation.STATE_LIVE for allocation in submitted):
             await self._suspend(group, is_queued=bool(pending))
+
+    async def _create_for_victims(self, group: _Group, demand: Demand) -> bool:
+        """Resume the Jobs whose request has victims. Return whether they should stay resumed."""
+        agent = group.agent
+        review = self._requester.victims
+        victims = self._view.allocations.victims_of(agent)
+        if not (victims and group.jobs):
+            return False
+        self._queue.add_after(agent, CATCH_UP_SECONDS)
+        lacks_gate = not all(job.is_suspended or job.is_prepared for job in group.jobs)
+        if lacks_gate or any(victim.id in review for victim in victims):
+            return False
+        if not any(map(review.awaits_eviction, victims)):
+            # A deadline must not run while the victims terminate.
+            return not any(job.has_deadline for job in group.jobs)
+        suspended = list(filter(self._is_suspended, demand.essential_pods))
+        if not (suspended and self._room.find_shortage(agent, self._measure(group, suspended))):
+            await self._resume(group, {pod.owner for pod in suspended})
+        elif self._has_persisted(group, "unpublished", PUBLISH_SECONDS):
+            self._without_room.add(agent)
+            self._requester.handover.approvals.pop(agent, None)
+            await self._requester.resubmit(agent)
+        return True
 
     def _still_lacks_room(self, group: _Group, demand: Demand) -> bool:
         """Return whether a group that gave up a grant for lack of ResourceQuota would have to again."""
@@ -416,7 +504,7 @@ class GroupScheduler:
                 if not missing:
                     continue  # All its pods exist, and wait behind their gates.
             delay = _suspension_delay(job, is_queued=is_queued)
-            if self._sampler.is_recent(job) and not job.may_wait_gated:
+            if self._sampler.is_recent(job) and job.has_deadline:
                 delay = 0  # Its deadline must not run.
             if self._has_persisted(group, (job.pod.uid, missing), delay):
                 message = "The Job is suspended until its resources are granted"
@@ -430,8 +518,6 @@ class GroupScheduler:
         if len(existing) >= needed:
             if all(self._can_join(pod) for pod, _ in existing):
                 await self._requester.ungate_all(group.agent, existing)
-        elif await self._requeue_if_overdue(group, len(missing)):
-            return
         elif await self._claim_room(group, missing[: needed - len(existing)]):
             await self._resume(group, {pod.owner for pod in missing})
             await self._adopt(group, pairs)
@@ -446,7 +532,9 @@ class GroupScheduler:
             # Other groups must see the claim before this one's next await.
             self._room.update(group.agent, claim=need, wait=None)
             return True
-        if self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
+        if self._room.exceeds_limit(need) or self._has_persisted(
+            group, "shortage", QUOTA_LAG_SECONDS
+        ):
             group.unmet_need = need
             self._requester.report(group.agent, missing, "WaitingForResourceQuota", shortage)
             await self._release_others(group, [])
@@ -532,8 +620,37 @@ class GroupScheduler:
         if running and len(joining) < len(waiting) and self._is_stalled(group, running):
             message = f"A member was not replaced within {self._timeout(group):g}s"
             await self._requeuer.requeue(group.agent, message)
-        elif group.jobs:
+        elif running:
+            await self._check_binding(group, running)
             await self._check_readiness(group, running)
+
+    async def _check_binding(self, group: _Group, running: list[Pod]) -> None:
+        """Requeue a group that cannot run, if it is partly bound or holds in vain what others await.
+
+        Any other group with unbound pods keeps its turn in kube-scheduler's queue.
+        """
+        unbound = [pod for pod in running if not pod.node]
+        if self._view.pins_pods or not (unbound and self._requeuer.is_short(group.agent)):
+            return
+        is_stranded = self._view.occupancy.is_stranded
+        pod = max(unbound, key=lambda pod: (is_stranded(pod), bool(pod.unschedulable)))
+        is_partly_bound = len(unbound) < len(running)
+        if not (is_partly_bound or is_stranded(pod)):
+            return
+        if pod.unschedulable and self._requester.handover.may_get_new_node(pod):
+            timeout = max(self._requeuer.bind_timeout, BOOT_SECONDS)
+        elif is_partly_bound:
+            factor = 1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR
+            timeout = self._requeuer.bind_timeout * factor
+        elif self._requester.waits.is_delayed_by(pod):
+            # An ephemeral volume is provisioned for each new pod, which takes time.
+            awaits_volume = "persistentvolumeclaim" in pod.unschedulable.lower()
+            timeout = self._requeuer.bind_timeout if awaits_volume else UNSCHEDULABLE_SECONDS
+        else:
+            self._queue.add_after(group.agent, SUSPEND_AFTER_SECONDS)
+            return
+        if self._has_persisted(group, ("unbound", is_partly_bound), timeout):
+            await self._requeuer.requeue(group.agent, describe_unbound(pod, timeout))
 
     async def _request_for_unmanaged(self, group: _Group, pairs: Pairs) -> list[Allocation]:
         """Request an allocation for a pod that has started without the gate. Return pending requests."""
@@ -554,6 +671,10 @@ class GroupScheduler:
 
     async def _check_readiness(self, group: _Group, running: list[Pod]) -> None:
         """Report the bound pods that never become ready, and requeue a group that needs them."""
+        if sum(pod.has_been_ready for pod in running) >= self._count_needed(group, running):
+            await self._requeuer.forget_preemption(group.agent)
+        if not group.jobs:
+            return
         unready = [pod for pod in running if pod.node and not pod.has_been_ready]
         report_after = min(self._requeuer.bind_timeout, self._ready_timeout)
         late = [

@@ -8,6 +8,7 @@ the request asks only for quota: the allocation's node is `UNPLACED`, and kube-s
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -22,8 +23,17 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.jobs import PRIORITIES, ExpectedPod
 from raftalloc.integrations.kubernetes.model.naming import PRIORITY_LABEL, QUEUE_LABEL
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
-from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements, shape
-from raftalloc.integrations.kubernetes.placement.handover import Handover, can_preempt
+from raftalloc.integrations.kubernetes.placement.demand import (
+    Demand,
+    class_priority,
+    requirements,
+    shape,
+)
+from raftalloc.integrations.kubernetes.placement.handover import (
+    Handover,
+    can_preempt,
+    can_preempt_soon,
+)
 from raftalloc.integrations.kubernetes.placement.requests import build_request, find_priority
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
@@ -89,6 +99,7 @@ class Requester:
         self.queue = queue
         self.actions = actions
         self.handover = Handover(view, recorder, headroom, supervisor.victims, self.resubmit)
+        self.victims = supervisor.victims
         self.waits = WaitReporter(view, recorder, self.handover)
         self.tracking = Tracking(view)
         self._view = view
@@ -102,8 +113,53 @@ class Requester:
         self._backoffs: dict[str, _Backoff] = {}
         self._labelled: dict[str, int] = {}
         """The priority from a Job's label that each agent's request was last given, or 0."""
+        self._lacking_volumes: dict[str, Sequence[Pod]] = {}
+        view.volumes.claims.subscribe(self._on_volume)
+        view.volumes.classes.subscribe(self._on_volume)
+
+    def _on_volume(self, *_change: object) -> None:
+        for agent, pods in list(self._lacking_volumes.items()):
+            if not self._view.volumes.find_problem(pods):
+                del self._lacking_volumes[agent]
+                self.queue.add(agent)
 
     # Submitting
+
+    def lacks_volume(self, agent: str, pods: Sequence[Pod]) -> bool:
+        """Return whether pods must wait for a volume claim. If so, report that, and watch the claim."""
+        if problem := self._view.volumes.find_problem(pods):
+            self._lacking_volumes[agent] = pods
+            self.report(agent, pods, "WaitingForVolume", problem, warning=True)
+        return bool(problem)
+
+    async def would_preempt(self, agent: str, demand: Demand) -> bool:
+        """Return whether `submit` would lead to a preemption."""
+        request = build_request(self._view, agent, demand)
+        if approval := self.handover.approvals.get(agent):
+            approval.apply(request)
+        return not request.terms.non_preempting and await self._finds_victims(request)
+
+    async def _finds_victims(self, request: allocator_pb2.AllocateRequest) -> bool:
+        explain = allocator_pb2.ExplainRequest(request=request, without_estimate=True)
+        try:
+            return can_preempt_soon(await self._allocator.explain(explain))
+        except (InvalidRequest, Forbidden, Rejected):
+            return False  # `submit` reports these.
+
+    async def restore_priority(self, agent: str, demand: Demand, spare: list[Allocation]) -> bool:
+        """Exchange a grant that a label has put below its PriorityClass. Return whether there was one.
+
+        An allocation keeps its priority, so work of the pods' own class could preempt them.
+        """
+        priority = class_priority(demand.pods)
+        lowered = [each for each in spare if each.fencing_token and each.priority < priority]
+        if not (lowered and any(map(self._view.jobs.is_labelled, demand.pods))):
+            return False
+        if len(lowered) == len(spare):  # The new request must be in line for what is released.
+            key = f"restore/{lowered[0].request_id}"
+            await self.submit(agent, replace(demand, key=key, ignores_label=True))
+        await self.release(agent, lowered)
+        return True
 
     async def submit(self, agent: str, demand: Demand) -> list[Allocation]:
         """Submit a request, and return its allocations or the pending request.
@@ -171,20 +227,12 @@ class Requester:
                 self._recorder.record(job.pod.reference, "QueueIsNotQuota", message, warning=True)
 
     def _warn_of_ignored_priority(self, pods: Sequence[Pod]) -> None:
-        is_constrained = self._view.occupancy.is_constrained
         for pod in {pod.owner or pod.uid: pod for pod in pods}.values():
             job = self._view.jobs.owner_of(pod)
             if job and job.priority_label is not None:
                 if not job.priority:
                     message = f"{PRIORITY_LABEL} is ignored; use one of {', '.join(PRIORITIES)}"
-                elif job.priority > requirements(pod).priority and is_constrained(pod):
-                    message = (
-                        f"{PRIORITY_LABEL} orders the Job but cannot preempt for it, because of its "
-                        "volumes, claims or placement rules; use a PriorityClass"
-                    )
-                else:
-                    continue
-                self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
+                    self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
             elif PRIORITY_LABEL in requirements(pod).labels:
                 message = f"{PRIORITY_LABEL} is ignored on a pod; put it on a queued Job"
                 self._recorder.record(pod.reference, "InvalidLabel", message, warning=True)
@@ -207,6 +255,13 @@ class Requester:
         if max(map(self._view.jobs.labelled_priority, pods)) == applied:
             return
         priority = find_priority(self._view, pods)
+        if priority > class_priority(pods):
+            # The pending request may be a preempting one, which only a new request can change.
+            raised = build_request(self._view, agent, demand)
+            raised.terms.non_preempting = False
+            if priority != pending.priority and await self._finds_victims(raised):
+                await self.resubmit(agent)
+                return
         request = queue_pb2.PrioritizeRequest(request_id=pending.id, priority=priority)
         try:
             await self._view.client.queue.prioritize(request)
@@ -280,6 +335,7 @@ class Requester:
         """Drop the records of an agent that has nothing left to request."""
         self._backoffs.pop(agent, None)
         self._labelled.pop(agent, None)
+        self._lacking_volumes.pop(agent, None)
         self.waits.stop(agent)
 
     def report(

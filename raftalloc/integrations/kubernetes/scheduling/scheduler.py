@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.caches.members import Members
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
+from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
@@ -79,7 +80,7 @@ class PodScheduler:
             self.actions,
             bind_timeout,
             requeuer,
-            headroom_kinds=headroom.keys(),
+            preemptors=PreemptorReview(view, self._members),
             update_node=discovery.reconcile,
         )
         self._requester = Requester(
@@ -149,7 +150,7 @@ class PodScheduler:
             may_request = self._groups.may_request_alone(waiting[0])
             if may_request is None:
                 return  # The group's reconciliation decides that, and then adds this agent again.
-            if not may_request:
+            if not may_request or self._requester.lacks_volume(agent, waiting):
                 waiting = []
         if allocations:
             await self._use_spare(agent, waiting, spare)
@@ -162,6 +163,8 @@ class PodScheduler:
     async def _use_spare(self, agent: str, waiting: Sequence[Pod], spare: list[Allocation]) -> None:
         """Keep a matching pending request, or ungate the pod with a grant. Release the rest."""
         requester = self._requester
+        if waiting and await requester.restore_priority(agent, build_demand(waiting), spare):
+            return
         # `is_served_by` holds only for a pending request.
         if waiting and spare and build_demand(waiting).is_served_by(spare[0]):
             await requester.keep_waiting(agent, build_demand(waiting), spare[0])

@@ -5,7 +5,7 @@ differ, the allocation follows the pod, and the pod is evicted only if that is i
 
     The pod is bound to another node       move the allocation there
     The pod was resized in place           resize the allocation
-    The pod is not bound in time           free the node, and keep the quota
+    The pod is unschedulable               free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend a Job that needs it
     The allocation is unknown              charge the pod again
@@ -43,17 +43,18 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     monotonic,
     unix_time,
 )
-from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor
+from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Deletion, Pod
+    from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
     from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 
 EVICTION_RETRY_SECONDS: Final = 5.0
@@ -64,8 +65,9 @@ AVOID_SECONDS: Final = 300.0
 """How long the pinned pods of an owner avoid a node on which one of them could not be bound."""
 SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
-BOOT_SECONDS: Final = 900.0
-"""The bind timeout of a pod that waits for a new machine: the Cluster Autoscaler's own default limit."""
+UNSCHEDULABLE_SECONDS: Final = 1.0
+"""An unschedulable pod keeps its node this long, since kube-scheduler's cache may be behind."""
+_CONFIRM_SECONDS: Final = 0.5
 _AVOIDED_MAX: Final = 64
 _NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
 """The rejections of a move that lead to an eviction if they persist. Any other is only retried."""
@@ -87,7 +89,7 @@ class Supervisor:
         bind_timeout: float,
         requeuer: Requeuer,
         *,
-        headroom_kinds: Collection[str],
+        preemptors: PreemptorReview,
         update_node: Callable[[str], Awaitable[None]],
     ) -> None:
         self._view = view
@@ -95,7 +97,7 @@ class Supervisor:
         self._actions = actions
         self._bind_timeout = bind_timeout
         self._requeuer = requeuer
-        self._headroom_kinds = headroom_kinds
+        self._preemptors = preemptors
         self._update_node = update_node
         self.recharger = Recharger(view, recorder, update_node)
         self._unbound_since: dict[str, float] = {}
@@ -224,6 +226,8 @@ class Supervisor:
         should_evict = await self.victims.should_evict(allocation)
         message = f"Preempted {describe_preemptor(self._view, pod, allocation)}"
         if should_evict and not pod.is_deleting:
+            if not await self._preemptors.confirm(allocation):
+                return _CONFIRM_SECONDS
             await self._evict(pod, "Preempted", message)
         elif refusal := self.victims.refusals.get(allocation.id):
             self._report_blocked(pod, message, refusal)
@@ -366,36 +370,41 @@ class Supervisor:
 
     async def _await_node(self, pod: Pod, allocation: Allocation) -> float | None:
         """Wait for kube-scheduler to bind a pod, and free the granted node after the timeout."""
-        if pod.node:
+        if pod.node or allocation.node_id == UNPLACED:
             return None
-        if allocation.node_id == UNPLACED and not pod.group:
-            return None  # It holds no node, so it may wait indefinitely.
         now = monotonic()
-        # `unschedulable` is kube-scheduler's objection, or "" if it has raised none.
-        timeout = self._bind_timeout * (1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR)
-        has_headroom = any(kind in pod.resources for kind in self._headroom_kinds)
-        if has_headroom and allocation.node_id == UNPLACED:
-            timeout = max(timeout, BOOT_SECONDS)
+        timeout = self._node_timeout(pod, allocation)
         deadline = self._unbound_since.setdefault(pod.uid, now) + timeout
         if now < deadline:
             return deadline - now
-        cause = pod.unschedulable or "no scheduler has tried"
-        message = f"The pod was not bound within {timeout:g}s: {cause}"
-        if pod.group and await self._requeuer.requeue_unbound(pod, message):
-            return EVICTION_RETRY_SECONDS
+        message = describe_unbound(pod, timeout)
         if not self._view.pins_pods:
-            if allocation.node_id != UNPLACED:
-                await rebind(self._view, allocation, UNPLACED)
-                self._actions["not_bound"] += 1
-                kept = f"Allocation {allocation.id} keeps its quota and frees {allocation.node_id}"
-                self._recorder.record(pod.reference, "NotBound", f"{kept}. {message}", warning=True)
+            await rebind(self._view, allocation, UNPLACED)
+            self._actions["not_bound"] += 1
+            kept = f"Allocation {allocation.id} keeps its quota and frees {allocation.node_id}"
+            self._recorder.record(pod.reference, "NotBound", f"{kept}. {message}", warning=True)
             return None
+        if (
+            pod.group
+            and self._requeuer.is_short(pod.group)
+            and await self._requeuer.requeue(pod.group, message)
+        ):
+            return EVICTION_RETRY_SECONDS
         # A pinned pod can never run elsewhere, so it must be replaced.
         if pod.owner and pod.unschedulable:
             self._avoided[pod.owner, allocation.node_id] = now + AVOID_SECONDS
         if await pod_actions.discard(self._view.api, pod, message):
             self._report_end(pod, "not_bound", "NotBound", message)
         return None
+
+    def _node_timeout(self, pod: Pod, allocation: Allocation) -> float:
+        """Return the seconds for which an unbound pod keeps its granted node."""
+        if not (pod.unschedulable or self._view.occupancy.lacks_scheduler(pod)):
+            return self._bind_timeout * SILENT_SCHEDULER_FACTOR
+        # Leaving would cost the pod its life, its reservation, or the room that victims are making.
+        if self._view.pins_pods or allocation.reservation_id or pod.nominated == allocation.node_id:
+            return self._bind_timeout
+        return UNSCHEDULABLE_SECONDS
 
     def _report_end(self, pod: Pod, action: str, reason: str, message: str) -> None:
         self._actions[action] += 1

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1.allocator_pb2 import ExplainRequest
+from raftalloc.api.v1.allocator_pb2 import Blocker, ExplainRequest
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_wait
 
@@ -36,6 +38,8 @@ class WaitReporter:
         """The pods of each waiting agent."""
         self._intervals: dict[str, float] = {}
         """The seconds between explanations, for the agents that have had an event."""
+        self._blockers: dict[str, Sequence[Blocker]] = {}
+        """The causes in each agent's last explanation."""
         self.queue = WorkQueue("explanations", self._explain)
 
     def watch(self, agent: str, pods: Sequence[Pod]) -> None:
@@ -49,9 +53,23 @@ class WaitReporter:
         """Return whether an agent has had a pending request since its pods last started."""
         return agent in self._waiting
 
+    def is_delayed_by(self, pod: Pod) -> bool:
+        """Return whether a request waits for the quota or a provider's kind that a pod holds."""
+        for agent, blockers in self._blockers.items():
+            waiting = self._waiting[agent][0]
+            for blocker in blockers if waiting.group != pod.group else ():
+                if blocker.code == QUOTA_EXCEEDED:
+                    # A quota above the other namespace may cover the pod's too.
+                    if waiting.namespace == pod.namespace or waiting.namespace != blocker.subject:
+                        return True
+                elif blocker.kind in pod.resources and is_provided(blocker.kind):
+                    return True
+        return False
+
     def stop(self, agent: str) -> bool:
         """Stop reporting on an agent. Return whether its pods got an event about the wait."""
         self._waiting.pop(agent, None)
+        self._blockers.pop(agent, None)
         self._handover.stop(agent)
         return self._intervals.pop(agent, None) is not None
 
@@ -71,6 +89,7 @@ class WaitReporter:
         if not explanation.position or agent not in self._waiting:
             return
         pods = self._waiting[agent]
+        self._blockers[agent] = explanation.blockers
         causes = await describe_wait(self._view, pods[0], explanation)
         if agent not in self._waiting:
             return

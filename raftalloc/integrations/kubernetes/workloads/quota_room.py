@@ -1,7 +1,7 @@
 """Keep a Job suspended while a ResourceQuota of its namespace would refuse its pods.
 
 Such a Job could not start, and its deadline would run. The check follows the grant, so that a Job
-whose ResourceQuota is filled by other granted work still queues and preempts in raftalloc.
+whose ResourceQuota is filled by other granted work still keeps its turn in raftalloc.
 
 A ResourceQuota counts a pod only once it exists. The pods that resumed Jobs have yet to create are
 therefore *claimed*, or several Jobs would be resumed into the same room.
@@ -68,6 +68,14 @@ class QuotaRoom:
                     f"used: {_list(exceeded, used)}, limited: {_list(exceeded, Counter(quota.hard))}"
                 )
         return ""
+
+    def exceeds_limit(self, need: Need) -> bool:
+        """Return whether a ResourceQuota would refuse the pods even in an empty namespace."""
+        return any(
+            amount > quota.hard.get(key, amount)
+            for quota in self._quotas.of(need.namespace)
+            for key, amount in need.total(quota).items()
+        )
 
     def is_waiting(self, agent: str) -> bool:
         return agent in self._waiting

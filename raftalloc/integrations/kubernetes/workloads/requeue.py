@@ -2,6 +2,7 @@
 
 A Job is suspended, and the pods of any other group are evicted for their owner to replace. A group
 that is requeued repeatedly waits twice as long each time, so that it does not keep taking nodes.
+If it has preempted and was never ready, it has a *failed start*, and does not preempt again until it is.
 """
 
 from __future__ import annotations
@@ -60,6 +61,10 @@ class Requeuer:
         self.bind_timeout = bind_timeout
         self.disruptions = Disruptions(view, members)
         self._delays: dict[str, _Delay] = {}
+        self._preemptors: set[str] = set()
+        """The groups that have preempted, and have not been ready since."""
+        self._failed_owners: dict[str, set[str]] = {}
+        """The owners of the pods of each failed start. A Job has an annotation instead."""
         self._in_progress: set[str] = set()
         """The groups and Job UIDs that are being requeued. Their pods are checked concurrently."""
 
@@ -70,7 +75,31 @@ class Requeuer:
         ends.append(self._delays.get(group, _Delay()).ends_at)
         return max(0, max(ends) - unix_time())
 
-    async def suspend(self, job: Job, reason: str, message: str, *, warning: bool = True) -> None:
+    def note_preemption(self, group: str) -> None:
+        self._preemptors.add(group)
+
+    def has_failed_start(self, group: str, pods: Iterable[Pod]) -> bool:
+        if any(job.has_failed_start for job in self._view.jobs.of(group)):
+            return True
+        return any(pod.owner in self._failed_owners.get(group, ()) for pod in pods)
+
+    async def forget_preemption(self, group: str) -> None:
+        """Drop the records of a group that is ready or gone."""
+        self._preemptors.discard(group)
+        self._failed_owners.pop(group, None)
+        for job in self._view.jobs.of(group):
+            if job.has_failed_start:
+                await job_actions.clear_failed_start(self._view.api, job)
+
+    async def suspend(
+        self,
+        job: Job,
+        reason: str,
+        message: str,
+        *,
+        warning: bool = True,
+        has_failed_start: bool = False,
+    ) -> None:
         """Suspend a Job, store its group's remaining delay on it, and record an event."""
         if job.is_suspended or job.pod.uid in self._in_progress:
             return
@@ -78,7 +107,9 @@ class Requeuer:
         try:
             await self._check_budgets(self.disruptions.started_pods(job))
             queued_after = unix_time() + self.delay(job.pod.group)
-            if await job_actions.suspend(self._view.api, job, queued_after):
+            if await job_actions.suspend(
+                self._view.api, job, queued_after, has_failed_start=has_failed_start
+            ):
                 self._actions["suspended"] += 1
                 self._recorder.record(job.pod.reference, reason, message, warning=warning)
         finally:
@@ -89,15 +120,13 @@ class Requeuer:
         if refusals := await self.disruptions.find_refusals(pods):
             raise ApiError(HTTPStatus.TOO_MANY_REQUESTS, min(refusals.values()))
 
-    async def requeue_unbound(self, pod: Pod, message: str) -> bool:
-        """Requeue the group of a pod that was not bound in time, unless it can run without the pod."""
-        pods = [member for member in self._members.active(pod.group) if not member.is_deleting]
-        members = self._members.of(pod.group)
-        jobs = self._view.jobs.of(pod.group)
-        bound_count = sum(bool(member.node) for member in pods)
-        # `pod` is listed in case `pods` is empty. `count_needed` does not count the list.
-        is_short = bound_count < count_needed([pod, *pods], members, jobs)
-        return is_short and await self.requeue(pod.group, message)
+    def is_short(self, group: str) -> bool:
+        """Return whether too few of a group's pods are bound for it to run."""
+        pods = [pod for pod in self._members.active(group) if not pod.is_deleting]
+        if not pods:
+            return False
+        needed = count_needed(pods, self._members.of(group), self._view.jobs.of(group))
+        return sum(bool(pod.node) for pod in pods) < needed
 
     async def requeue(self, group: str, message: str) -> bool:
         """End a group's ungated pods. Return False if some have no owner to replace them."""
@@ -139,13 +168,16 @@ class Requeuer:
         """Evict the pods that no managed Job owns, and suspend the Jobs, which removes the others."""
         api = self._view.api
         jobs = self._view.jobs
+        has_failed_start = group in self._preemptors
+        if has_failed_start:
+            self._failed_owners[group] = {pod.owner for pod in pods if not jobs.owner_of(pod)}
         # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
         for pod in sorted(pods, key=lambda pod: not pod.node):
             if not jobs.owner_of(pod) and await pod_actions.evict(api, pod):
                 self._actions["evicted"] += 1
                 self._recorder.record(pod.reference, "Requeued", message, warning=True)
         for job in jobs.of(group):
-            await self.suspend(job, "Requeued", message)
+            await self.suspend(job, "Requeued", message, has_failed_start=has_failed_start)
 
     def _back_off(self, group: str) -> None:
         """Start a group's next delay, unless one is running, as when a failed requeue is repeated."""

@@ -2,12 +2,13 @@
 
 Admission can change a pod in any way, so a prediction from the template must not be what keeps a Job
 waiting. To *sample* a Job is to resume it without a grant. Its pods are gated, and the first corrects
-the prediction (see `caches.jobs`). If the corrected request must wait, the Job is suspended again at
-once, which also resets its deadline.
+the prediction (see `caches.jobs`). If the corrected request must wait, the Job is suspended again,
+which also resets its deadline.
 
-A Job is sampled if its request is rejected. It is sampled before its first request if admission is
-likely to matter: it has a RuntimeClass, or only a taint keeps it off a node. Of similar Jobs,
-only one is sampled for that reason, and the others assume that admission adds the same to their pods.
+A Job is sampled if its request is rejected. It is sampled before its first request if that would
+preempt, or if admission is likely to matter: it has a RuntimeClass, or only a taint keeps it off a node.
+Of similar Jobs, only one is sampled for that last reason, and the others assume that admission adds the
+same to their pods.
 """
 
 from __future__ import annotations
@@ -30,12 +31,9 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 CREATION_SECONDS: Final = 10.0
-"""A sampled Job has this long to create a pod."""
-RETRY_SECONDS: Final = 60.0
-"""If it creates none, it is sampled again after this long."""
+"""Similar Jobs wait this long for the pod of a sampled one."""
 VALID_SECONDS: Final = 1_800.0
 """A sample is trusted for this long, since the cluster's admission rules can change."""
-_RECHECK_SECONDS: Final = 0.5
 _ROLE_TAINT_PREFIX: Final = "node-role.kubernetes.io/"
 
 
@@ -52,7 +50,7 @@ class _Shared(NamedTuple):
     `pods` are its projected pod and its real one, or None while that is awaited.
     """
 
-    owner: str
+    owner: Pod
     until: float
     pods: tuple[Pod, Pod] | None = None
 
@@ -81,7 +79,7 @@ class Sampler:
             self._attempts.setdefault(job.pod.uid, _Attempt(monotonic(), is_open=False))
         if attempt := self._attempts.get(job.pod.uid):
             age = monotonic() - attempt.started_at
-            return is_rejected and age > (VALID_SECONDS if has_sample else RETRY_SECONDS)
+            return is_rejected and age > (VALID_SECONDS if has_sample else CREATION_SECONDS)
         return is_rejected or self._is_doubtful(job)
 
     async def start(self, job: Job) -> bool:
@@ -94,21 +92,26 @@ class Sampler:
         self._attempts[job.pod.uid] = _Attempt(monotonic(), is_open=True)
         return True
 
-    def seconds_left(self, job: Job) -> float:
-        """Return how much longer to wait for the first pod of a sampled Job or a similar one, or 0."""
+    def was_sampled(self, job: Job) -> bool:
+        """Return whether a Job has been seen to create a pod, or been resumed for that."""
         attempt = self._attempts.get(job.pod.uid)
-        if attempt is None:
-            shared = self._find_shared(job) if job.is_suspended else None
-            is_awaited = shared and not shared.pods and shared.owner != job.pod.uid
-            return _RECHECK_SECONDS if is_awaited and self._is_doubtful(job) else 0
-        if not attempt.is_open:
-            return 0
-        sample = self._jobs.sample_of(job)
-        if sample is None:
-            return max(0, attempt.started_at + CREATION_SECONDS - monotonic())
-        self._attempts[job.pod.uid] = attempt._replace(is_open=False)
-        self._share(job, VALID_SECONDS, (self._jobs.project(job), sample))
-        return 0
+        return attempt is not None and attempt.started_at > -math.inf
+
+    def awaits_similar(self, job: Job) -> bool:
+        """Return whether a Job should wait for the sample of a similar one."""
+        shared = self._find_shared(job)
+        if not shared or shared.pods or job.pod.uid in self._attempts or not job.is_suspended:
+            return False
+        other = self._jobs.owner_of(shared.owner)
+        is_due = other and other.pod.uid != job.pod.uid and not other.has_created_nothing
+        return bool(is_due) and self._is_doubtful(job)
+
+    def publish(self, job: Job) -> None:
+        """Offer a sampled Job's first pod to similar Jobs."""
+        attempt = self._attempts.get(job.pod.uid)
+        if attempt and attempt.is_open and (sample := self._jobs.sample_of(job)):
+            self._attempts[job.pod.uid] = attempt._replace(is_open=False)
+            self._share(job, VALID_SECONDS, (self._jobs.project(job), sample))
 
     def borrow(self, job: Job) -> bool:
         """Give a doubtful Job a sample made from that of a similar Job. Return whether it got one."""
@@ -125,7 +128,7 @@ class Sampler:
     def _share(self, job: Job, seconds: float, pods: tuple[Pod, Pod] | None = None) -> None:
         now = monotonic()
         self._shared = {key: each for key, each in self._shared.items() if each.until > now}
-        self._shared[_template_key(job)] = _Shared(job.pod.uid, now + seconds, pods)
+        self._shared[_template_key(job)] = _Shared(job.pod, now + seconds, pods)
 
     def _find_shared(self, job: Job) -> _Shared | None:
         shared = self._shared.get(_template_key(job)) if self._shared else None

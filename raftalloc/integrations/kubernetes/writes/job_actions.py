@@ -16,13 +16,16 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
-async def suspend(api: Api, job: Job, queued_after: float) -> bool:
+async def suspend(api: Api, job: Job, queued_after: float, *, has_failed_start: bool) -> bool:
     """Suspend a Job. Kubernetes deletes its pods without counting them as failed.
 
     `queued_after` is the Unix time before which it is not requested again.
     """
     stamp = datetime.fromtimestamp(int(queued_after), UTC).isoformat()
-    return await _patch(api, job, stamp, {"suspend": True})
+    annotations = {naming.QUEUED_ANNOTATION: stamp}
+    if has_failed_start:
+        annotations[naming.FAILED_START_ANNOTATION] = "true"
+    return await _patch(api, job, annotations, {"suspend": True})
 
 
 async def resume(api: Api, job: Job) -> bool:
@@ -38,14 +41,16 @@ async def resume(api: Api, job: Job) -> bool:
         return False
     gates = {"schedulingGates": [{"name": naming.GATE}]}
     spec = {"suspend": False, "template": {"metadata": job.membership, "spec": gates}}
-    return await _patch(api, job, queued_after=None, spec=spec)
+    return await _patch(api, job, {naming.QUEUED_ANNOTATION: None}, spec)
 
 
 async def mark_labelled(api: Api, job: Job) -> bool:
     """Record that a request has the priority of the Job's label, so that its removal is never missed."""
-    metadata = {"resourceVersion": job.version, "annotations": {naming.LABELLED_ANNOTATION: "true"}}
-    path = JOBS.path(job.pod.namespace, job.pod.name)
-    return await unless_changed(api.patch(path, {"metadata": metadata}))
+    return await _patch(api, job, {naming.LABELLED_ANNOTATION: "true"}, spec={})
+
+
+async def clear_failed_start(api: Api, job: Job) -> bool:
+    return await _patch(api, job, {naming.FAILED_START_ANNOTATION: None}, spec={})
 
 
 async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = None) -> bool:
@@ -65,7 +70,6 @@ async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = No
     return await unless_changed(api.patch(path, {"metadata": job.membership | changes}))
 
 
-async def _patch(api: Api, job: Job, queued_after: str | None, spec: Object) -> bool:
-    annotations = {naming.QUEUED_ANNOTATION: queued_after}
+async def _patch(api: Api, job: Job, annotations: Object, spec: Object) -> bool:
     patch = {"metadata": {"resourceVersion": job.version, "annotations": annotations}, "spec": spec}
     return await unless_changed(api.patch(JOBS.path(job.pod.namespace, job.pod.name), patch))
