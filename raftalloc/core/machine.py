@@ -378,7 +378,7 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case throttle.DropClaims():
             return sleepers.drop_claims(state, command)
         case SetPrices():
-            return costs.set_prices(command)
+            return costs.set_prices(state, command)
         case ReportUse():
             return costs.report_use(state, command, origin)
         case _ if isinstance(command, AccessCommand):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar, get_args
 
+from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.decide.reservations import templates
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import (
@@ -123,6 +124,8 @@ class Workload:
                 yield self._entry([ResumeScheduling() if is_paused else PauseScheduling()])
             elif self.state.rules_version > 2 and self.uses("gaps", 0.03):
                 yield self._entry([self._gap()])
+            elif self.state.rules.queued_calls and self.uses("call_bursts", 0.02):
+                yield from self._call_burst()
             elif self.uses("batches", 0.04):
                 yield self._entry(self._batch())
             else:
@@ -659,7 +662,13 @@ class Workload:
             (tokens,),
             "USD",
             "Asia/Kolkata",
+            self._prices_digest(),
         )
+
+    def _prices_digest(self) -> str:
+        if self.state.rules_version < RULES_6:
+            return ""
+        return self.pick("", digest_prices(self.state.prices), "stale")
 
     def _adjustment(self, target: int) -> adjustments.Adjustment:
         measure = self.pick(
@@ -772,6 +781,29 @@ class Workload:
             throttle.Feedback(failures=2),
             throttle.Feedback(rate_limited=1, retry_after_ms=self.period_or_zero()),
         )
+
+    def _call_burst(self) -> Iterator[c.Entry]:
+        """Make a few limiters contend for their budgets and get 429s, under a limit that is too high."""
+        loose = throttle.LimitSpec((throttle.Rate(throttle.REQUESTS, 1_000, 1_000, 1_000),))
+        yield self._entry(
+            [throttle.SetRateLimit(PROVIDER, "", loose), throttle.ResumeProvider(PROVIDER)]
+        )
+        caller = self.caller()
+        for _ in range(8):
+            self.now_ms += self.pick(0, 1, 300)
+            need = ((throttle.REQUESTS, 1), ("tokens", self.pick(100, 900, 900)))
+            scope = self.pick(throttle.STOPS_LIMIT, throttle.STOPS_MODEL)
+            draw = throttle.DrawRate(
+                replace(caller, priority=self.pick(*c.PRIORITIES)),
+                f"burst_{self.pick(*range(5))}",
+                self.state.index,
+                need=need,
+                want=self.pick(need, throttle.add_costs(need, need)),
+                wait=True,
+                sleep=self.pick(True, False),
+                feedback=throttle.Feedback(rate_limited=int(self.rng.random() < 0.1), scope=scope),
+            )
+            yield self._entry([draw])
 
     def draw_rate(self) -> throttle.DrawRate:
         caller, cost = self.caller(), self.cost()

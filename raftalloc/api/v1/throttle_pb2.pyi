@@ -130,7 +130,8 @@ Global___BreakerPolicy: _TypeAlias = BreakerPolicy  # noqa: Y015
 @_typing.final
 class AdaptivePolicy(_message.Message):
     """The settings of additive increase, multiplicative decrease (AIMD). The rate stays between
-    `min_percent` and 100% of the configured rate. A field that is 0 takes its default.
+    `min_percent` and 100% of the configured rate. From rules version 6, a cut also applies to the
+    observed rate of calls, which can take it lower. A field that is 0 takes its default.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -143,7 +144,9 @@ class AdaptivePolicy(_message.Message):
     disabled: _builtins.bool
     """If set, a 429 still pauses the provider but does not lower its rate."""
     min_percent: _builtins.int
-    """The lowest rate, as a percentage of the configured rate. Defaults to 10."""
+    """The lowest rate, as a percentage of the configured rate. Defaults to 10. Only a higher value
+    also bounds cuts of the observed rate.
+    """
     decrease_percent: _builtins.int
     """The percentage of the current rate that each episode of 429s removes. Defaults to 50."""
     increase_percent: _builtins.int
@@ -292,6 +295,7 @@ class ProviderStatus(_message.Message):
     RATE_PERCENT_FIELD_NUMBER: _builtins.int
     PAUSED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     BILLING_ERROR_FIELD_NUMBER: _builtins.int
+    PACE_FIELD_NUMBER: _builtins.int
     breaker: _builtins.str
     """One of `closed`, `open` and `half_open`."""
     open_until_ms: _builtins.int
@@ -302,6 +306,10 @@ class ProviderStatus(_message.Message):
     """The end of the current pause, or 0."""
     billing_error: _builtins.str
     """The billing error that blocks the provider, if any. This is untrusted text from a client."""
+    pace: _builtins.int
+    """The calls per minute to which 429s have lowered the observed rate, if that is below
+    `rate_percent` of the configured rate. Otherwise 0.
+    """
     def __init__(
         self,
         *,
@@ -310,10 +318,11 @@ class ProviderStatus(_message.Message):
         rate_percent: _builtins.int = ...,
         paused_until_ms: _builtins.int = ...,
         billing_error: _builtins.str = ...,
+        pace: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["billing_error", b"billing_error", "breaker", b"breaker", "open_until_ms", b"open_until_ms", "paused_until_ms", b"paused_until_ms", "rate_percent", b"rate_percent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["billing_error", b"billing_error", "breaker", b"breaker", "open_until_ms", b"open_until_ms", "pace", b"pace", "paused_until_ms", b"paused_until_ms", "rate_percent", b"rate_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

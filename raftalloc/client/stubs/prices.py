@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.prices import Price, merge_prices, to_price_list
+from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.client.stubs.generated import AnalyticsService
+
+ATTEMPTS_MAX: Final = 32
+"""An attempt fails only because another change succeeded, so this many simultaneous ones all do."""
 
 
 async def update_prices(
@@ -30,12 +34,33 @@ async def edit_prices(
     currency: str | None,
     timezone: str = "",
 ) -> analytics_pb2.PriceList:
-    """Read, change and write the cluster's list. The currency and time zone stay unless given."""
-    stored = (await service.get_prices()).prices
-    require_known_settings("prices", stored)
-    prices = change([*stored.rates, *stored.token_rates])
-    changed = to_price_list(
-        prices, stored.currency if currency is None else currency, timezone or stored.timezone
-    )
-    await service.set_prices(analytics_pb2.SetPricesRequest(prices=changed))
-    return changed
+    """Change the cluster's prices. The currency and time zone stay unless given."""
+
+    def rewrite(stored: analytics_pb2.PriceList) -> analytics_pb2.PriceList:
+        prices = change([*stored.rates, *stored.token_rates])
+        return to_price_list(
+            prices, stored.currency if currency is None else currency, timezone or stored.timezone
+        )
+
+    return await rewrite_prices(service, rewrite)
+
+
+async def rewrite_prices(
+    service: AnalyticsService, rewrite: Callable[[analytics_pb2.PriceList], analytics_pb2.PriceList]
+) -> analytics_pb2.PriceList:
+    """Read, change and write the cluster's list. Start again if another change came in between."""
+    attempts = 0
+    while True:
+        stored = await service.get_prices()
+        require_known_settings("prices", stored.prices)
+        request = analytics_pb2.SetPricesRequest(
+            prices=rewrite(stored.prices), digest=stored.digest
+        )
+        try:
+            await service.set_prices(request)
+        except Rejected as error:
+            attempts += 1
+            if error.code != "PRICES_CHANGED" or attempts == ATTEMPTS_MAX:
+                raise
+        else:
+            return request.prices

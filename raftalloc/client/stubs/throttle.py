@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import copy
 import os
+from functools import cached_property
 
 from raftalloc.api.v1 import throttle_pb2
+from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.stubs import generated
+from raftalloc.core.model.rules import RULES_5
 
 
 class ThrottleService(generated.ThrottleService):
     """Rate limits and circuit breakers. See `Client` for common arguments and errors."""
+
+    @cached_property
+    def _terms(self) -> TermsCheck:
+        return TermsCheck(self._caller)
+
+    async def has_model_rates(self, timeout: float) -> bool:
+        """Return whether the cluster lowers a single model's rate after a 429."""
+        return await self._terms.has_rules(RULES_5, timeout)
 
     async def acquire(
         self, request: throttle_pb2.AcquireRequest, *, timeout: float | None = None

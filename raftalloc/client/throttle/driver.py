@@ -192,6 +192,11 @@ class Driver:
 
     async def _send(self, request: throttle_pb2.DrawRequest) -> throttle_pb2.DrawResponse:
         timeout = TOKEN_REQUEST_TIMEOUT_S if self._is_closed else TOKEN_REQUEST_DEADLINE_S
+        if self.state.assumes_model:
+            # Older rules would only pause the model. A 429 for the whole limit also lowers the rate.
+            with contextlib.suppress(RaftallocError):
+                if not await self._service.has_model_rates(TOKEN_REQUEST_TIMEOUT_S):
+                    request.feedback.ClearField("scope")
         if clock() >= self._downgraded_until:
             delay = BACKGROUND_DELAY_S if self.state.is_background and not self._is_closed else 0
             try:

@@ -136,6 +136,11 @@ class LimiterState:
         """Whether the limiter is waiting for a wake-up."""
         return self._refusal is not None and self._refusal.sleeper is not None
 
+    @property
+    def assumes_model(self) -> bool:
+        """Whether the outstanding token request confines a 429 to a model that the error did not name."""
+        return self._outstanding is not None and self._outstanding.feedback.assumes_model
+
     def turn_request(self) -> AwaitTurnRequest:
         return AwaitTurnRequest(name=self._provider, holder=self._holder, wait_ms=AWAIT_TURN_MS)
 

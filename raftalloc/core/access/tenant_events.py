@@ -32,7 +32,6 @@ _SHARED: Final = (
     events.RulesSwitched,
     recovery.SchedulingPaused,
     recovery.SchedulingResumed,
-    throttle_events.RateAdapted,
 )
 _NODE_EVENTS: Final = (
     events.NodeContactChanged,
@@ -85,6 +84,8 @@ def visible_event(view: TenantView, event: Event, sees_id: Callable[[int], bool]
             is_visible = view.sees_limit(event.scope)
         case _ if isinstance(event, throttle_events.CircuitEvent):
             return _visible_circuit_event(view, event)
+        case throttle_events.RateAdapted():
+            is_visible = view.sees_circuit(throttle_events.circuit_of(event))
         case throttle_events.CallThrottled() | CallsBilled():
             is_visible = view.sees_quota(event.agent_type)
         case pools.PoolSet() | pools.PoolDeleted():

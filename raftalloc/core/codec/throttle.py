@@ -1,6 +1,6 @@
 """The snapshot section for rate limits: [header, limits, groups of holders] per provider.
 
-Lists of circuits and tallies follow only if there are any, so older rules keep their bytes.
+Lists of circuits, tallies and traffic follow only if there are any, so older rules keep their bytes.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
     throttle = Throttle()
     for (name, clock, health), limits, groups, *tables in packed:
         provider = throttle.providers[name] = Provider(name, _unpack_health(health), clock)
-        circuits, tallies = tables or ((), ())
+        circuits, tallies, traffic = (*tables, (), (), ())[:3]
+        for key, seconds in traffic:
+            provider.traffic[Circuit(*key)] = tuple(map(tuple, seconds))
         provider.circuits = {Circuit(*key): _unpack_health(each) for key, each in circuits}
         for key, (counts, seen, healthy_ms) in tallies:
             witnesses = tuple(Witness(Circuit(*part), *times) for part, *times in seen)
@@ -76,19 +78,28 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
         for count, *columns in groups:
             for record in _HOLDERS.unpack(columns, strings, count):
                 provider.put_holder(record)
+                throttle.budget_queues.update(None, record)
     return throttle
 
 
 def _capture_circuits(provider: Provider) -> list[Sequence[object]]:
     tables: list[Sequence[object]] = [
-        list(provider.circuits.items()),
+        [(key, _without_empty_base(each)) for key, each in provider.circuits.items()],
         list(provider.tallies.items()),
     ]
+    if provider.traffic:
+        tables.append(list(provider.traffic.items()))
     return tables if any(tables) else []
 
 
 def _trim(health: Health) -> Sequence[object]:
-    return health if any(health[_HEALTH_FIELDS_MIN:]) else health[:_HEALTH_FIELDS_MIN]
+    if any(health[_HEALTH_FIELDS_MIN:]):
+        return _without_empty_base(health)
+    return health[:_HEALTH_FIELDS_MIN]
+
+
+def _without_empty_base(health: Health) -> Sequence[object]:
+    return health if health.base_rate else health[:-1]
 
 
 def _unpack_health(packed: Sequence[Any]) -> Health:

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 from raftalloc.core.decide.allocations import Decision, build_ended_event, find_owned_allocation
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.costs import PricesSet, ReportUse, SetPrices, UseReported
+from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
 
 
-def set_prices(command: SetPrices) -> Decision:
+def digest_prices(prices: PricesSet) -> str:
+    """Hash a price list in its stored form."""
+    text = encode_nested.__wrapped__(prices)  # Its cache would keep every past list.
+    return blake2b(text.encode(), digest_size=16).hexdigest()
+
+
+def set_prices(state: State, command: SetPrices) -> Decision:
+    if command.digest and command.digest != digest_prices(state.prices):
+        return Rejection(rejections.PRICES_CHANGED, "digest")
     yield PricesSet(command.prices, command.token_prices, command.currency, command.timezone)
     return Outcome(DONE)
 

@@ -82,6 +82,7 @@ def _next_health(health: Health, event: events.HealthEvent, window_ms: int, now_
         case events.RateAdapted():
             return health._replace(
                 percent=event.percent,
+                base_rate=event.base_rate,
                 increase_ms=event.next_ms,
                 episode_until_ms=event.episode_until_ms or health.episode_until_ms,
             )

@@ -13,6 +13,7 @@ from raftalloc.core.model.throttle import (
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
     UNRESERVED_SCOPE,
+    WHOLE_PROVIDER,
     LimitSpec,
     add_costs,
     subtract_costs,
@@ -20,7 +21,7 @@ from raftalloc.core.model.throttle import (
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
-from raftalloc.core.throttle import fallback
+from raftalloc.core.throttle import fallback, pace
 from raftalloc.core.throttle.buckets import (
     current_limit,
     lower_levels,
@@ -104,6 +105,9 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
         limit = settle_hold(_load(state, provider, scope), previous, None, charged)
         _store(state, provider, limit)
     provider.put_holder(event)
+    state.throttle.budget_queues.update(previous, event)
+    if state.rules.queued_calls:
+        pace.count_calls(provider, previous, event, state.now_ms)
     provider.clock = max(provider.clock, event.clock)
     if previous and previous.probe and not event.probe:
         circuits.end_probe(provider, event.holder)
@@ -115,6 +119,7 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
 
 def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) -> None:
     record = provider.pop_holder(event.holder)
+    state.throttle.budget_queues.update(record, None)
     state.meters.on_holder_gone((event.name, event.holder), state.now_ms)
     for scope in record.scopes if record.held or record.running else ():
         limit = _load(state, provider, scope)
@@ -129,8 +134,11 @@ def _drop_earmark(state: State, provider: Provider, holder: str) -> None:
     record = provider.holders[holder]
     expires_ms = min(record.expires_ms, state.now_ms + HOLD_MS)
     provider.put_holder(
-        replace(record, expires_ms=expires_ms, claim=(), claim_depth=0, sleeps_for=())
+        replace(
+            record, expires_ms=expires_ms, claim=(), claim_depth=0, sleeps_for=(), awaited_budget=""
+        )
     )
+    state.throttle.budget_queues.update(record, None)
     state.throttle.schedule(expires_ms, RateTimerType.HOLD, join_subject(provider.name, holder))
 
 
@@ -146,9 +154,13 @@ def _update_lease(limit: Limit, event: events.RateDrawn) -> Limit:
 
 def _apply_health_event(state: State, provider: Provider, event: events.HealthEvent) -> None:
     if isinstance(event, events.RateAdapted):
-        # Refill at the old rate up to now. The circuit's label is the scope of its limit.
-        limit = _load(state, provider, events.circuit_of(event).label)
-        _store(state, provider, _drain(limit) if event.episode_until_ms else limit)
+        circuit = events.circuit_of(event)
+        scopes = [PROVIDER_SCOPE] if circuit == WHOLE_PROVIDER else []
+        if circuit.model or provider.health_of(circuit).base_rate:
+            scopes.append(circuit.slowed_scope)
+        for scope in scopes:  # Refill at the old rate up to now.
+            limit = _load(state, provider, scope)
+            _store(state, provider, _drain(limit) if event.episode_until_ms else limit)
     elif isinstance(event, events.ProviderPaused) and PROVIDER_SCOPE not in provider.limits:
         # An empty limit keeps the provider, and its sweep removes both after the pause.
         _store(state, provider, _load(state, provider, PROVIDER_SCOPE))

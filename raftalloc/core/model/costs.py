@@ -47,12 +47,13 @@ class TokenPrice:
 
 @dataclass(frozen=True, slots=True)
 class SetPrices:
-    """Replace the price list."""
+    """Replace the price list. With a `digest`, only if that is the stored list's."""
 
     prices: tuple[Price, ...]
     token_prices: tuple[TokenPrice, ...]
     currency: str
     timezone: str = ""
+    digest: str = ""
 
 
 @dataclass(frozen=True, slots=True)

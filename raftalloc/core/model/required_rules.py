@@ -115,7 +115,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         commands.ApplyQuotas: ("nodes.allowance.default_duration_ms", "nodes.allowance.max_duration_ms"),
         commands.Drain: ("start_ms", "duration_ms"),
     },
-    RULES_6: {Allocate: ("terms.gpu_memory_mib", "terms.card_range")},
+    RULES_6: {costs.SetPrices: ("digest",), Allocate: ("terms.gpu_memory_mib", "terms.card_range")},
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 

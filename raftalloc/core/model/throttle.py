@@ -24,7 +24,10 @@ QUOTA_PREFIX: Final = "quota:"
 AGENT_PREFIX: Final = "agent:"
 ALLOCATION_PREFIX: Final = "allocation:"
 MODEL_PREFIX: Final = "model:"
-"""The calls to one model, while 429s have lowered its rate. The scope is the label of its circuit."""
+"""The calls to one model, while 429s have lowered its rate. See `Circuit.slowed_scope`."""
+SLOWED_ACCOUNT: Final = "slowed"
+"""Starts the scope of all calls on one provider account, while they have a pace."""
+SLOWED_PREFIXES: Final = (MODEL_PREFIX, SLOWED_ACCOUNT)
 TENANT_PREFIX: Final = "tenant:"
 """A tenant's copy of an agent's limit. It has the same settings and its own buckets."""
 
@@ -88,6 +91,13 @@ class Circuit(NamedTuple):
         # A comma in a name is doubled, so that no name can imitate the separator.
         pairs = self._asdict().items()
         return ", ".join(f"{key}:{value.replace(',', ',,')}" for key, value in pairs if value)
+
+    @property
+    def slowed_scope(self) -> str:
+        """The scope of the limit that 429s impose on these calls. `from_label` reads it too."""
+        prefix = Circuit(model=self.model).label or SLOWED_ACCOUNT
+        account = self._replace(model="").label
+        return f"{prefix}, {account}" if account else prefix
 
     @classmethod
     def from_label(cls, label: str) -> Circuit:

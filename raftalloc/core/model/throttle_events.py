@@ -92,6 +92,11 @@ class RateDrawn:
         deadline_ms: Time when the sleeping call gives up, or 0.
         earliest_ms: The shortest possible wait.
         metered: Whether `CallsBilled` events record the bill for this use.
+        rate_limited: Number of 429 responses that the holder reported.
+        awaited_budget: The budget in whose queue the holder has a place until `claim_until_ms`, if any.
+        awaited_bill: The estimate that must fit the budgets for its next call to start.
+        budget_claim: The part of that budget, in unit-ms, that later callers of equal rank must leave.
+        budget_since_ms: Time when it began to wait for a budget.
     """
 
     name: str
@@ -131,6 +136,11 @@ class RateDrawn:
     deadline_ms: int = 0
     earliest_ms: int = 0
     metered: bool = False
+    rate_limited: int = 0
+    awaited_budget: str = ""
+    awaited_bill: Vector = ()
+    budget_claim: int = 0
+    budget_since_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,11 +236,14 @@ class RateAdapted:
 
     Attributes:
         name: The provider.
-        percent: The new rate, as a percentage of the configured rate.
+        percent: The new rate, as a percentage of `base_rate` if that is set, and of the configured rate.
         cause: `RATE_LIMITED`, `RECOVERY` or `OPERATOR`.
         next_ms: Time of the next increase, or 0 at the full rate.
         episode_until_ms: For a cut, the time until which further 429s cause no other cut.
         model: The model, or empty for the whole provider.
+        base_rate: Calls per minute, derived from the observed rate, or 0 if only configured rates apply.
+        quota: The quota whose account is concerned, or empty for the shared account.
+        agent: The agent whose account is concerned, if any.
     """
 
     name: str
@@ -239,6 +252,9 @@ class RateAdapted:
     next_ms: int = 0
     episode_until_ms: int = 0
     model: str = ""
+    base_rate: int = 0
+    quota: str = ""
+    agent: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,6 +389,4 @@ ThrottleEvent = (
 
 
 def circuit_of(event: HealthEvent | CircuitRemoved) -> Circuit:
-    if isinstance(event, RateAdapted):
-        return Circuit(model=event.model)
     return Circuit(event.quota, event.agent, event.model)

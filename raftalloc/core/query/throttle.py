@@ -70,13 +70,14 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class ProviderSample:
-    """One provider's gauge values."""
+    """One provider's gauge values. `lowest_percent` also covers its models and separate accounts."""
 
     name: str
     percent: int
     breaker_open: bool
     blocked: bool
     waiters: int
+    lowest_percent: int = 100
 
 
 def sample_providers(state: State) -> tuple[ProviderSample, ...]:
@@ -90,9 +91,20 @@ def sample_providers(state: State) -> tuple[ProviderSample, ...]:
             ),
             any(each.billing_error for each in (provider.health, *provider.circuits.values())),
             len(provider.waiters(state.now_ms)),
+            _lowest_percent(provider),
         )
         for name, provider in state.throttle.providers.items()
     )
+
+
+def _lowest_percent(provider: Provider) -> int:
+    """Count a breaker or block as 0 only if it stops all teams."""
+    lowest = 100
+    for circuit, found in ((WHOLE_PROVIDER, provider.health), *provider.circuits.items()):
+        if not circuit.quota and (found.billing_error or found.breaker != throttle.CLOSED):
+            return 0
+        lowest = min(lowest, found.percent)
+    return lowest
 
 
 def limit_statuses(
@@ -192,7 +204,7 @@ def explain(
     if isinstance(route, Rejection):
         return route
     limits = route.limits(state, now_ms)
-    funded = FundedCalls(state, route, AcquirePermit(caller, "", cost), principal)
+    funded = FundedCalls(state, route, AcquirePermit(caller, "", cost), principal, now_ms)
     if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
     in_tenant = tenant_filter(state, principal, route.agent_type)
@@ -216,7 +228,7 @@ def describe(state: State, name: str, throttled: Throttled) -> str:
         )
     provider = state.throttle.provider(name)
     is_model = throttled.scope.startswith(throttle.MODEL_PREFIX)
-    names_circuit = is_model or not throttled.dimension
+    names_circuit = throttled.scope.startswith(throttle.SLOWED_PREFIXES) or not throttled.dimension
     status = provider.health_of(
         Circuit.from_label(throttled.scope) if names_circuit else WHOLE_PROVIDER
     )
@@ -229,5 +241,6 @@ def describe(state: State, name: str, throttled: Throttled) -> str:
     )
     if throttled.dimension and status.percent < 100:
         owner = "model" if is_model else "provider"
-        return f"{message}; 429s have lowered the {owner}'s rate to {status.percent}%"
+        rate = f"{status.pace} calls a minute" if status.pace else f"{status.percent}%"
+        return f"{message}; 429s have lowered the {owner}'s rate to {rate}"
     return message

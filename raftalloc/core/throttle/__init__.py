@@ -16,12 +16,14 @@ and docs/internals/glossary.md defines the terms.
     fallback        rates set aside for outages
     billing         the bills of calls
     budgets         the calls that budgets can pay for
+    budget_queue    who gets a budget that other calls hold
     reports         whose feedback about the provider counts
     circuits        the groups of calls that can be stopped together
     containment     which of them an error stops
     breakers        opening and closing their breakers
     tallies         recent outcomes, and the breaker that they open
     health          breaker, pause, billing block and AIMD
+    pace            the observed rate, and its cut after a 429
     limits          operator commands
     timers          expiry and cleanup
     invariants      consistency checks

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raftalloc.core.model.billing import CallsBilled, cost_to_bill
+from raftalloc.core.model.billing import BUDGET_HELD, CallsBilled, cost_to_bill
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import (
@@ -37,6 +37,7 @@ from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import advance_meter
 from raftalloc.core.throttle import budgets
+from raftalloc.core.throttle.budget_queue import BudgetQueue
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route
 
 
@@ -128,6 +129,7 @@ class FundedCalls:
     Attributes:
         rejection: Set if the first call cannot be paid for.
         blocked: Set if it must wait for other calls' budget holds.
+        may_queue: Whether it would take a place in that budget's queue.
         want: The largest grant to request from the rate limits.
 
     `need` is the smallest useful grant, and `extra` is the rest of `want`. Both are costs, and each has a
@@ -135,17 +137,24 @@ class FundedCalls:
     """
 
     def __init__(
-        self, state: State, route: Route, command: DrawRate | AcquirePermit, principal: str
+        self,
+        state: State,
+        route: Route,
+        command: DrawRate | AcquirePermit,
+        principal: str,
+        now_ms: int,
     ) -> None:
         self._state = state
         self._route = route
         if isinstance(command, DrawRate):
+            holder = command.holder
             need = command.need
             self.want = max_costs(command.need, command.want)
             need_bill = command.billing.need
             want_bill = command.billing.want
             least = command.billing.least
         else:  # A permit is for one call, so it has no extra.
+            holder = command.permit_id
             need = command.cost
             self.want = command.cost
             need_bill = command.usage
@@ -153,6 +162,7 @@ class FundedCalls:
             least = ()
         self.rejection = None
         self.blocked = None
+        self.may_queue = state.rules.queued_calls and command.wait and bool(need)
         if not (state.rules.billed_calls and self.want):
             return  # Nothing will be billed or granted, so the fields below are never read.
         extra = subtract_costs(self.want, need)
@@ -165,15 +175,32 @@ class FundedCalls:
         # Extra tokens without requests count as one call.
         self._extra_calls = max(1, _calls(extra))
         self._payer = new_meter(route, principal=principal)
+        self._queue = BudgetQueue(state, route, holder, now_ms)
         funding = budgets.fund(
-            state, self._payer, self._need_bill, self._extra_bill, self._extra_calls, least
+            state,
+            self._payer,
+            self._need_bill,
+            self._extra_bill,
+            self._extra_calls,
+            least,
+            queue=self._queue,
         )
         if isinstance(funding, Rejection):
             self.rejection = funding
             return
         self.blocked = funding.blocked
         self._margin = funding.margin
+        self._wait = funding.wait
+        self._is_partial = funding.calls < _calls(extra)
         self.want = add_costs(need, _scale(extra, funding.calls, self._extra_calls))
+
+    def with_place(self, record: RateDrawn) -> RateDrawn:
+        """Return a decided record with the holder's place in a budget's queue, if it takes one."""
+        if not self.may_queue:
+            return record
+        if self._wait and record.reason == BUDGET_HELD:
+            return self._queue.join(record, self._wait)
+        return self._queue.stay(record) if record.granted and self._is_partial else record
 
     def hold(self, command: DrawRate, record: RateDrawn) -> Iterator[CallsBilled]:
         """Hold the estimates of the calls that a token request was granted."""

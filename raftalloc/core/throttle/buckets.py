@@ -11,7 +11,7 @@ and gives each its stored level plus the refill since then. There are four kinds
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
     unreserved  the provider's request rate less that of all allocations, for the other callers
-    model       a percentage of the provider's rates, while 429s have lowered one model's
+    slowed      after 429s, a pace (`pace`), and for a model a percentage of the provider's rates
 
 Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per
 minute has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as
@@ -30,12 +30,12 @@ from typing import Final
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttle import (
     ALLOCATION_PREFIX,
-    MODEL_PREFIX,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
     RATES_MAX,
     REQUESTS,
     SLOTS,
+    SLOWED_PREFIXES,
     UNRESERVED_SCOPE,
     Circuit,
     LimitSpec,
@@ -99,8 +99,8 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
         return limit._replace(updated_ms=now_ms, buckets=buckets)
     if scope.startswith(ALLOCATION_PREFIX):
         rebuilt = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
-    elif scope.startswith(MODEL_PREFIX):
-        rebuilt = _model_buckets(provider, Circuit.from_label(scope))
+    elif scope.startswith(SLOWED_PREFIXES):
+        rebuilt = _slowed_buckets(provider, Circuit.from_label(scope))
     else:
         rebuilt = _configured_buckets(provider, limit)
     buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in rebuilt)
@@ -193,7 +193,7 @@ def renew_hold(limit: Limit, previous: RateDrawn | None, record: RateDrawn) -> L
     if previous and limit.scope in previous.scopes:
         return settle_hold(limit, previous, record, record.charged)
     is_limiter = record.sequence != 0
-    if previous and is_limiter and limit.scope.startswith(MODEL_PREFIX):
+    if previous and is_limiter and limit.scope.startswith(SLOWED_PREFIXES):
         # Its earlier grant predates the cut, so neither the used nor the kept part counts against it.
         kept = dict(subtract_costs(record.held, record.granted))
         buckets = tuple(bucket.charge(-kept.get(bucket.dimension, 0)) for bucket in limit.buckets)
@@ -222,8 +222,8 @@ def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
     amounts = dict(cost)
     longest = 0
     for limit in limits:
-        if limit.scope == UNRESERVED_SCOPE or limit.scope.startswith(MODEL_PREFIX):
-            continue  # It grows whenever an allocation ends, or the model's rate recovers.
+        if limit.scope == UNRESERVED_SCOPE or limit.scope.startswith(SLOWED_PREFIXES):
+            continue  # It grows whenever an allocation ends, or the lowered rate recovers.
         prepaid = dict(limit.prepaid)
         full_rates = {
             (rate.dimension, rate.period_ms): rate.amount * MILLI for rate in limit.spec.rates
@@ -290,6 +290,24 @@ def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
         burst = max(0, rate.burst - aside_burst)
         buckets.append(Bucket(rate.dimension, rate.period_ms, refill, burst).with_tokens(burst))
     return buckets
+
+
+def _slowed_buckets(provider: Provider, circuit: Circuit) -> list[Bucket]:
+    """Build the buckets that 429s impose on an account or a model. A pace replaces its request rates."""
+    buckets = _model_buckets(provider, circuit) if circuit.model and not circuit.quota else []
+    pace = provider.health_of(circuit).pace
+    if not pace:
+        return buckets
+    # One second's calls. A burst of one could not refill while its token is held.
+    burst = max(2, pace // 60)
+    paced = Bucket(REQUESTS, MINUTE_MS, pace * MILLI, burst).with_tokens(burst)
+    return [paced, *(bucket for bucket in buckets if bucket.dimension != REQUESTS)]
+
+
+def is_pace(provider: Provider, scope: str, bucket: Bucket) -> bool:
+    """Return whether a bucket of the limit `scope` enforces a pace."""
+    is_slowed = bucket.dimension == REQUESTS and scope.startswith(SLOWED_PREFIXES)
+    return is_slowed and provider.health_of(Circuit.from_label(scope)).pace > 0
 
 
 def _model_buckets(provider: Provider, circuit: Circuit) -> list[Bucket]:

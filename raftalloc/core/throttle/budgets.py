@@ -14,6 +14,7 @@ decides:
 
 - If the first call's estimate exceeds the balance, it is rejected.
 - If it fits the balance, but not beside other calls' budget holds, it waits: those may be released.
+  `budget_queue` orders such calls.
 - Further calls get at most a quarter of what then remains, so the last of a budget goes call by
   call.
 
@@ -55,6 +56,7 @@ from raftalloc.core.quota.delegation import undelegated_balance
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Weights
+from raftalloc.core.throttle.budget_queue import BudgetQueue, BudgetWait
 
 AHEAD_SHARE: Final = 4
 """Beyond its first call, a token request takes at most one part in this many of a budget's free balance."""
@@ -70,11 +72,13 @@ class Funding(NamedTuple):
         calls: The calls that they can pay for beyond the first.
         margin: The tokens by which calls may exceed their estimates before the next token request.
         blocked: Set if the first call must wait for other calls' budget holds.
+        wait: What it then waits for.
     """
 
     calls: int
     margin: int = COST_MAX
     blocked: Throttled | None = None
+    wait: BudgetWait | None = None
 
 
 def is_budgeted(state: State, meter: CallsBilled) -> bool:
@@ -107,6 +111,8 @@ def fund(
     extra: Vector = (),
     calls: int = 0,
     least: Vector = (),
+    *,
+    queue: BudgetQueue,
 ) -> Funding | Rejection:
     """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`.
 
@@ -117,6 +123,7 @@ def fund(
     funded_calls = calls
     margin = COST_MAX
     blocked = None
+    wait = None
     is_price_checked = False
     for quota, workflow, account, weights in _hard_accounts(state, meter):
         kind = account.budget.kind
@@ -135,18 +142,22 @@ def fund(
         balance = undelegated_balance(state, quota, account, workflow)
         if need and needed > balance:
             return _exceeded(state, quota, workflow, account, needed, balance)
-        # The balance after other calls' holds and this first call.
-        unheld = balance - spending.held_for_calls(state, quota, workflow, kind) - needed
-        if need and unheld < 0:
-            scope = QUOTA_PREFIX + state.quotas.names[quota]
-            blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
+        scope = QUOTA_PREFIX + state.quotas.names[quota]
+        budget = f"{kind} of {scope}, workflow:{workflow}"
+        held = spending.held_for_calls(state, quota, workflow, kind)
+        # The balance after other calls' holds, the waiters ahead and this first call.
+        unheld = queue.room(budget, balance - held) - needed
+        if need and unheld < 0 and not blocked:
+            blocked = Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
+            claim = min(max(needed, spending.weigh(weights, need)), NUMBER_MAX)
+            wait = BudgetWait(budget, least or need, claim)
         if least:
             unheld -= max(0, spending.weigh(weights, need) - needed)
         allowance = max(0, unheld) // AHEAD_SHARE  # The limit for further calls.
         extra_spending = max(1, spending.weigh(weights, extra))
         funded_calls = min(funded_calls, calls * allowance // extra_spending)
         margin = min(margin, _token_margin(weights, allowance))
-    return Funding(funded_calls, margin, blocked)
+    return Funding(funded_calls, margin, blocked, wait)
 
 
 def _token_margin(weights: Weights, allowance: int) -> int:

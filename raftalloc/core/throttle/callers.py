@@ -9,7 +9,8 @@ A call must pass every limit on its route. From narrowest to widest, those that 
 5. the rate that allocations leave unreserved, if it has no allocation
 6. the provider's limit
 
-The model comes first so that a caller that waits for it holds up no call to another model.
+The model comes first so that a caller that waits for it holds up no call to another model. While a
+whole account has a pace, that follows the account's own limit.
 
 Agent IDs are private to a tenant, so each tenant gets its own copy of an agent's limit.
 """
@@ -102,7 +103,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
     return Route(
         provider,
-        _with_model(provider, caller.model, scopes),
+        _with_slowed(provider, scopes, Circuit(caller.agent_type, caller.agent_id, caller.model)),
         caller.agent_id,
         caller.priority,
         caller.agent_type,
@@ -182,17 +183,48 @@ def _allocation_route(
     scopes += _shared_scopes(state, provider, quota)
     own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
-    all_scopes = _with_model(provider, caller.model, [own_scope, *scopes])
+    all_scopes = _with_slowed(
+        provider, [own_scope, *scopes], Circuit(quota, agent_id, caller.model)
+    )
     return Route(provider, all_scopes, agent_id, ALLOCATION_RANK, quota, workflow, caller.model)
 
 
-def _with_model(provider: Provider, model: str, scopes: list[str]) -> tuple[str, ...]:
-    """Put the model's scope first if its rate is lowered, unless the caller has its own account."""
-    if model and provider.circuits:
-        circuit = Circuit(model=model)
-        is_lowered = provider.health_of(circuit).percent < 100 and provider.spec().rates
-        if is_lowered and not any(provider.spec(scope).own_account for scope in scopes):
-            return circuit.label, *scopes
+def account_scope(provider: Provider, scopes: Sequence[str]) -> str:
+    """Return the scope of a caller's account: its narrowest limit with `own_account`, or else its widest."""
+    widest = throttle.PROVIDER_SCOPE
+    for scope in scopes:
+        spec = provider.spec(scope)
+        if spec.own_account:
+            return scope
+        if spec.rates:  # Derived limits have none.
+            widest = scope
+    return widest
+
+
+def account_circuit(provider: Provider, scopes: Sequence[str], quota: str, agent: str) -> Circuit:
+    """Return the circuit of all calls on a caller's account."""
+    scope = account_scope(provider, scopes)
+    # Both prefixes mark a limit on one agent: each tenant has its own copy of such a limit.
+    if scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
+        return Circuit(quota, agent)
+    # The provider's scope is empty, which gives the circuit of the whole provider.
+    return Circuit(scope.removeprefix(throttle.QUOTA_PREFIX))
+
+
+def _with_slowed(provider: Provider, scopes: list[str], own: Circuit) -> tuple[str, ...]:
+    """Add the limits that 429s have imposed on the caller's account, and on its model there."""
+    if not (provider.circuits or provider.health.base_rate):
+        return tuple(scopes)
+    account = account_circuit(provider, scopes, own.quota, own.agent)
+    scope = account_scope(provider, scopes)
+    if provider.health_of(account).base_rate:
+        after = scopes.index(scope) + 1 if scope in scopes else len(scopes)
+        scopes = [*scopes[:after], account.slowed_scope, *scopes[after:]]
+    model = account._replace(model=own.model)
+    health = provider.health_of(model)
+    has_shared_rates = provider.spec().rates and not provider.spec(scope).own_account
+    if own.model and (health.base_rate or (health.percent < 100 and has_shared_rates)):
+        return model.slowed_scope, *scopes
     return tuple(scopes)
 
 

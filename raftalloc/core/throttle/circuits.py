@@ -29,7 +29,7 @@ from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Health, Provider
-from raftalloc.core.throttle.callers import Route
+from raftalloc.core.throttle.callers import Route, account_circuit, account_scope
 
 CIRCUITS_MAX: Final = 8_192
 """Per provider. Beyond this, no further quota, agent or model is stopped."""
@@ -69,24 +69,13 @@ class Membership:
 
     @property
     def account_scope(self) -> str:
-        """The scope of the caller's account: its narrowest limit with `own_account`, or else its widest."""
-        widest = throttle.PROVIDER_SCOPE
-        for scope in self.route.scopes:
-            spec = self.provider.spec(scope)
-            if spec.own_account:
-                return scope
-            if spec.rates:  # The limits derived from allocations have none.
-                widest = scope
-        return widest
+        """The scope of the caller's account."""
+        return account_scope(self.provider, self.route.scopes)
 
     @property
     def account(self) -> Circuit:
         """The circuit of all calls on the caller's account."""
-        # Both prefixes mark a limit on one agent: each tenant has its own copy of such a limit.
-        if self.account_scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
-            return self.own._replace(model="")
-        # The provider's scope is empty, which gives the circuit of the whole provider.
-        return Circuit(self.account_scope.removeprefix(throttle.QUOTA_PREFIX))
+        return account_circuit(self.provider, self.route.scopes, self.own.quota, self.own.agent)
 
     @property
     def path(self) -> list[Circuit]:

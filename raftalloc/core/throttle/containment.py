@@ -125,18 +125,19 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
     extends_pause = until_ms > provider.health_of(circuit).paused_until_ms
     if (probe_ms or extends_pause) and can_record(provider, circuit):
         yield ProviderPaused(provider.name, until_ms, report.principal, *circuit, probe_ms, suspect)
-    if report.feedback.rate_limited and _has_rate(report, circuit):
-        yield from health.cut_rate(provider, circuit, until_ms, now_ms)
+    if report.feedback.rate_limited and can_record(provider, circuit):
+        yield from _cut_rate(report, circuit, until_ms)
 
 
-def _has_rate(report: Report, circuit: Circuit) -> bool:
-    """Return whether AIMD applies to a circuit: the whole provider, or all calls to one model."""
-    if circuit == WHOLE_PROVIDER:
-        return True
-    is_model = not (circuit.quota or circuit.agent)
-    return (
-        is_model and report.member.state.rules.model_rates and can_record(report.provider, circuit)
-    )
+def _cut_rate(report: Report, circuit: Circuit, until_ms: int) -> Iterator[HealthEvent]:
+    """Apply AIMD to a paused circuit, if that is a whole account or all its calls to one model."""
+    rules = report.member.state.rules
+    callers = circuit._replace(model="")
+    if rules.queued_calls:
+        if callers == report.member.account:
+            yield from health.cut_observed_rate(report.provider, circuit, until_ms, report.now_ms)
+    elif callers == WHOLE_PROVIDER and (rules.model_rates or not circuit.model):
+        yield from health.cut_rate(report.provider, circuit, until_ms, report.now_ms)
 
 
 def _scoped_circuit(report: Report) -> Circuit:

@@ -36,6 +36,7 @@ from raftalloc.core.model.throttle import Throttled, add_costs, cost_dimension, 
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import Bucket, Limit
 from raftalloc.core.state.throttle.sleepers import awaited_scope, earmarked_scopes
+from raftalloc.core.throttle.buckets import is_pace
 from raftalloc.core.throttle.callers import Route
 
 EARMARKS_MAX: Final = 256
@@ -153,6 +154,8 @@ class FairQueue:
             if self._has_passed_model and supply.depth == 1:
                 continue
             amount = amounts.get(supply.dimension, 0)
+            if amount > supply.bucket.burst and self._is_pace(supply):
+                amount = supply.bucket.burst  # A batch of requests leaves the rest as a debt.
             # A bucket in debt does not stop a call that needs nothing from it.
             if amount > max(0, supply.available):
                 shortages.append((supply, amount))
@@ -172,6 +175,9 @@ class FairQueue:
         lasts_ms = min(throttled.retry_after_ms, throttle.POLL_MS) + GRACE_MS
         earmark = self._earmark(least, want, depth, lasts_ms)
         return Turn(self._tag, earmark=earmark, throttled=throttled)
+
+    def _is_pace(self, supply: _Supply) -> bool:
+        return is_pace(self._route.provider, self._limits[supply.depth - 1].scope, supply.bucket)
 
     def _should_sleep(self, throttled: Throttled) -> bool:
         """Return True if the holder already sleeps, its wait is long, or it has no place to poll from."""
@@ -322,7 +328,8 @@ def _service_time(limits: Sequence[Limit], cost: Vector) -> int:
     """Return the microseconds that the widest limit takes to refill `cost`, in its slowest bucket."""
     amounts = dict(cost)
     times = []
-    for bucket in limits[-1].buckets:
+    # Under a budget alone, only a model's pace has a bucket.
+    for bucket in limits[-1].buckets or limits[0].buckets:
         level = amounts.get(cost_dimension(bucket.dimension), 0) * bucket.scale
         times.append(-(-level * 1_000 // bucket.rate))  # Rounded up.
     return min(max(times, default=0), throttle.DAY_MS * 1_000)

@@ -10,7 +10,7 @@ probes. It closes once enough of them have succeeded, and opens again if one fai
 AIMD adapts the provider's rate to 429s. All the 429s of one *episode* cause a single cut, and the
 rate never falls below `min_percent`. For example, with the defaults a 429 halves the rate. Once its
 pause is over, the rate regains 10 percentage points every 5 seconds. A model's rate adapts in the same
-way, as a percentage of the provider's.
+way, as a percentage of the provider's. `pace` applies the percentage to the observed rate as well.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from raftalloc.core.model.throttle_events import (
     RateAdapted,
 )
 from raftalloc.core.state.throttle.limits import Health, Provider
+from raftalloc.core.throttle import pace
 from raftalloc.core.throttle.circuits import Membership
 
 PAUSE_MS_DEFAULT: Final = 1_000
@@ -156,6 +157,9 @@ def on_deadline(provider: Provider, circuit: Circuit, now_ms: int) -> HealthEven
     if not health.increase_ms:
         return CircuitRemoved(provider.name, *circuit)
     percent = health.percent + provider.spec().adaptive.increase_percent
+    if percent >= 100 and (base_rate := pace.doubled_base(provider, circuit, now_ms)):
+        event = adapt(provider, circuit, health.percent, "RECOVERY", now_ms)
+        return replace(event, base_rate=base_rate)
     return adapt(provider, circuit, min(100, percent), "RECOVERY", now_ms)
 
 
@@ -170,7 +174,9 @@ def on_policy_changed(provider: Provider, now_ms: int) -> Iterator[HealthEvent]:
             yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
     floor = 100 if spec.adaptive.disabled else spec.adaptive.min_percent
     for circuit, health in healths:
-        if health.percent < floor:
+        if 0 < health.pace < pace.lowest_pace(provider, circuit):
+            yield replace(adapt(provider, circuit, floor, "OPERATOR", now_ms), base_rate=0)
+        elif health.percent < floor:
             yield adapt(provider, circuit, floor, "OPERATOR", now_ms)
 
 
@@ -180,7 +186,7 @@ def resume(provider: Provider, circuit: Circuit) -> Iterator[HealthEvent]:
     if provider.health_of(circuit).breaker != CLOSED:
         yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
     if provider.health_of(circuit).percent < 100:
-        yield RateAdapted(provider.name, 100, "OPERATOR", model=circuit.model)
+        yield RateAdapted(provider.name, 100, "OPERATOR", **circuit._asdict())
 
 
 def pause_ms(feedback: Feedback) -> int:
@@ -191,16 +197,35 @@ def pause_ms(feedback: Feedback) -> int:
 def cut_rate(
     provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
 ) -> Iterator[HealthEvent]:
-    """Lower a provider's or a model's rate, once for an episode of 429s whose pause ends at `until_ms`."""
+    """Lower only configured rates, as before the rule `queued_calls`."""
     spec = provider.spec()
-    health = provider.health_of(circuit)
     adapts = spec.rates and not spec.adaptive.disabled
-    if adapts and now_ms >= health.episode_until_ms:
-        lowered = health.percent * (100 - spec.adaptive.decrease_percent) // 100
-        percent = max(spec.adaptive.min_percent, lowered)
-        # Tokens granted before the cut can be spent for `SPEND_MS`, and their 429s say nothing new.
-        episode_until_ms = until_ms + throttle.SPEND_MS
-        yield adapt(provider, circuit, percent, "RATE_LIMITED", now_ms, episode_until_ms)
+    if adapts and now_ms >= provider.health_of(circuit).episode_until_ms:
+        yield _cut(provider, circuit, until_ms, now_ms)
+
+
+def cut_observed_rate(
+    provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
+) -> Iterator[HealthEvent]:
+    """Lower an account's or a model's rate, once for an episode of 429s whose pause ends at `until_ms`."""
+    if provider.spec().adaptive.disabled:
+        return
+    health = provider.health_of(circuit)
+    if now_ms >= health.episode_until_ms:
+        cut = _cut(provider, circuit, until_ms, now_ms)
+        yield replace(cut, base_rate=pace.base_after_cut(provider, circuit, cut.percent, now_ms))
+    elif base_rate := pace.corrected_base(provider, circuit, now_ms):
+        correction = adapt(provider, circuit, health.percent, "RATE_LIMITED", now_ms)
+        yield replace(correction, base_rate=base_rate)
+
+
+def _cut(provider: Provider, circuit: Circuit, until_ms: int, now_ms: int) -> RateAdapted:
+    policy = provider.spec().adaptive
+    lowered = provider.health_of(circuit).percent * (100 - policy.decrease_percent) // 100
+    percent = max(policy.min_percent, lowered)
+    # Tokens granted before the cut can be spent for `SPEND_MS`, and their 429s say nothing new.
+    episode_until_ms = until_ms + throttle.SPEND_MS
+    return adapt(provider, circuit, percent, "RATE_LIMITED", now_ms, episode_until_ms)
 
 
 def adapt(
@@ -213,7 +238,17 @@ def adapt(
 ) -> RateAdapted:
     """Build the event that sets the rate and, below 100%, schedules an increase for after any pause."""
     next_ms = 0
+    base_rate = 0
     if percent < 100:
+        base_rate = provider.health_of(circuit).base_rate
         resumes_ms = max(now_ms, provider.health_of(circuit).paused_until_ms)
         next_ms = resumes_ms + provider.spec().adaptive.interval_ms
-    return RateAdapted(provider.name, percent, cause, next_ms, episode_until_ms, circuit.model)
+    return RateAdapted(
+        provider.name,
+        percent,
+        cause,
+        next_ms,
+        episode_until_ms,
+        base_rate=base_rate,
+        **circuit._asdict(),
+    )

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
+from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.throttle.buckets import occupied
@@ -17,10 +18,15 @@ from raftalloc.core.throttle.buckets import occupied
 def check_throttle(throttle: Throttle) -> Iterator[str]:
     """Yield one message per violated invariant."""
     configured = 0
+    budget_queues = BudgetQueues()
     for name, provider in throttle.providers.items():
         configured += sum(limit.is_configured for limit in provider.limits.values())
         for check in (_check_holds, _check_limits, _check_health):
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
+        for record in provider.holders.values():
+            budget_queues.update(None, record)
+    if budget_queues != throttle.budget_queues:
+        yield "the index of waiters for budgets is out of date"
     if configured != throttle.limit_count:
         yield f"{configured} rate limits are configured, but {throttle.limit_count} are counted"
     # `timers` recomputes every deadline from the records, with 0 for an unset one. The earliest must
@@ -85,6 +91,8 @@ def _check_health(provider: Provider) -> Iterator[str]:
             yield f"the rate of {circuit_health.percent}% is out of bounds"
         if (circuit_health.percent < 100) != bool(circuit_health.increase_ms):
             yield "the recovery timer does not match the rate"
+        if circuit_health.base_rate and not (circuit_health.pace and circuit_health.increase_ms):
+            yield "a pace admits nothing, or would never end"
         if (circuit_health.breaker == OPEN) != bool(circuit_health.open_until_ms):
             yield "the breaker's timer does not match its state"
         # Probes test a half-open breaker, or a block or long pause, which sets `probe_ms`.

@@ -41,6 +41,7 @@ _INCIDENTAL: Final = (
     # `_is_repeat` has its own checks for these.
     "reason",
     "charged",
+    "rate_limited",
     "deadline_ms",
 )
 """The fields that can differ between two token requests although the holder's wait is the same."""
@@ -104,7 +105,7 @@ def _rehearse(
 
 def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
     """Return whether a new record describes the same wait, so that it need not be stored."""
-    if not record.reason or record.charged or _lapses_unless_stored(record):
+    if not record.reason or record.charged or record.rate_limited or _lapses_unless_stored(record):
         return False
     # The deadline is recomputed from each token request's timeout, so it drifts by the time in transit.
     if abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:

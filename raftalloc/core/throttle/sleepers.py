@@ -6,7 +6,7 @@ request would change anything: a grant, a rejection, a different earmark or a ti
 holder too early costs only a token request.
 
 A sleeper's `record` is its latest token request. Its earmark applies to its `earmarked_scopes`.
-A holder that went to sleep during a pause has no earmark.
+A holder that went to sleep during a pause, or that waits for a budget, has no earmark.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from raftalloc.core.model.throttle_events import ClaimDropped, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.state.throttle.sleepers import awaited_scope
-from raftalloc.core.throttle import health
+from raftalloc.core.throttle import budgets, health
+from raftalloc.core.throttle.billing import new_meter
 from raftalloc.core.throttle.buckets import earliest_ms
-from raftalloc.core.throttle.callers import check_cost, current_route
+from raftalloc.core.throttle.budget_queue import BudgetQueue
+from raftalloc.core.throttle.callers import check_cost, current_route, recorded_route
 from raftalloc.core.throttle.circuits import Membership
 from raftalloc.core.throttle.fair_queue import GRACE_MS, FairQueue
 
@@ -50,6 +52,8 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     if blocked := health.check(member, record.holder, now_ms, may_probe=not record.probe):
         wait_ms = blocked.retry_after_ms if _sleeps_through(route.provider, record, blocked) else 0
         shortest_wait_ms = max(shortest_wait_ms, wait_ms)
+    elif record.awaited_budget:
+        wait_ms = budgets.HELD_POLL_MS if _awaits_same_budget(state, record, now_ms) else 0
     else:
         # Try the token request at the holder's place in the queue (`tag`). The result is not stored.
         queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
@@ -62,6 +66,16 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     return 0 if would_time_out else wait_ms
 
 
+def _awaits_same_budget(state: State, record: RateDrawn, now_ms: int) -> bool:
+    route = recorded_route(state.throttle.provider(record.name), record)
+    payer = new_meter(route, principal=record.principal)
+    queue = BudgetQueue(state, route, record.holder, now_ms)
+    funding = budgets.fund(state, payer, record.awaited_bill, queue=queue)
+    if isinstance(funding, Rejection) or funding.wait is None:
+        return False
+    return funding.wait.budget == record.awaited_budget
+
+
 def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -> bool:
     """Return whether a holder can stay asleep while its calls are stopped.
 
@@ -69,10 +83,11 @@ def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -
     to sleep for. One with an earmark must not keep tokens for long from callers that are not paused. It
     stays asleep only if the pause is provider-wide and brief, or stops everyone who shares its limit.
     """
-    if blocked.reason != throttle.PAUSED:
+    if blocked.reason != throttle.PAUSED or record.awaited_budget:
         return False
     # `awaited_scope` is the widest limit on which it has an earmark or, without one, the pause that it awaits.
-    is_same_scope = blocked.scope == awaited_scope(record)
+    paused_scopes = (blocked.scope, throttle.Circuit.from_label(blocked.scope).slowed_scope)
+    is_same_scope = awaited_scope(record) in paused_scopes
     if not record.claim:
         return is_same_scope
     is_whole_provider = not blocked.scope

@@ -90,7 +90,7 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
         renewed = replace(renewed, running=command.running)
     # `renewed` is not applied yet, so work out what its settlement leaves of each limit.
     limits = [renew_hold(limit, previous, renewed) for limit in route.limits(state, now_ms)]
-    funded = billing.FundedCalls(state, route, command, principal)
+    funded = billing.FundedCalls(state, route, command, principal, now_ms)
     if rejection := check_cost(name, limits, command.need) or funded.rejection:
         yield renewed
         return rejection
@@ -119,7 +119,9 @@ def _answer_retry(
         return route
     over_budget = None
     if not previous.granted:
-        over_budget = billing.FundedCalls(state, route, command, previous.principal).rejection
+        over_budget = billing.FundedCalls(
+            state, route, command, previous.principal, now_ms
+        ).rejection
     too_large = check_cost(previous.name, route.limits(state, now_ms), command.need)
     return too_large or over_budget or Outcome(DONE)
 
@@ -164,7 +166,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     if isinstance(route, Rejection):
         return route
     limits = route.limits(state, now_ms)
-    funded = billing.FundedCalls(state, route, command, principal)
+    funded = billing.FundedCalls(state, route, command, principal, now_ms)
     if funded.rejection and previous:  # The call gives up its place in the queue.
         yield HoldExpired(name, command.permit_id)
     if rejection := check_cost(name, limits, cost) or funded.rejection:
@@ -214,7 +216,7 @@ def _update_queue_place(
     """Store a throttled permit only while it waits, so that such calls cannot fill the table of holders."""
     if record.sleeps_for:
         yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
-    elif record.claim:
+    elif record.claim or record.awaited_budget:
         yield replace(record, expires_ms=record.claim_until_ms)
     elif previous:  # It no longer waits, so remove the record of its earlier attempt.
         yield HoldExpired(record.name, record.holder)
@@ -261,7 +263,7 @@ def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     if record.reason == BUDGET_HELD:
         quota = scope.removeprefix(throttle.QUOTA_PREFIX)
         blocker = blockers.Blocker(blockers.BUDGET, record.limiting_dimension, quota)
-    elif scope.startswith(throttle.MODEL_PREFIX) and record.limiting_dimension:
+    elif scope.startswith(throttle.SLOWED_PREFIXES) and record.limiting_dimension:
         # The provider's 429s cause this wait, and a higher limit would only bring more of them.
         blocker = blockers.Blocker(blockers.PROVIDER_HEALTH, throttle.PAUSED, record.name)
     elif record.limiting_dimension:
@@ -316,6 +318,7 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         workflow=permit.workflow,
         model=permit.model,
         metered=permit.metered,
+        rate_limited=command.feedback.rate_limited if state.rules.queued_calls else 0,
     )
     yield from billing.settle_permit(state, command)
     return Outcome(DONE, count=1)
@@ -383,6 +386,7 @@ def _renew(
         metered=state.rules.billed_calls,
         prepaid=min_costs(_without_requests(command.prepaid), held),
         running=min(previous.running, command.running) if previous else 0,
+        rate_limited=command.feedback.rate_limited if state.rules.queued_calls else 0,
     )
 
 
@@ -410,8 +414,10 @@ def _extend(
     want = funded.want
     paused_ms = blocked.retry_after_ms if blocked and blocked.reason == throttle.PAUSED else 0
     may_sleep = command.sleep and command.wait and bool(need)
-    if blocked or not want:  # Skip the queue. Of these waits, only a pause can be slept through.
-        turn = Turn(tag, throttled=blocked, sleeps=may_sleep and paused_ms > SLEEP_MS_MIN)
+    if blocked or not want:  # Skip the fair queue.
+        awaits_budget = funded.may_queue and blocked is funded.blocked
+        is_long_wait = awaits_budget or paused_ms > SLEEP_MS_MIN
+        turn = Turn(tag, throttled=blocked, sleeps=may_sleep and is_long_wait)
     else:
         in_tenant = tenant_filter(member.state, record.principal, route.agent_type)
         queue = FairQueue(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
@@ -420,11 +426,12 @@ def _extend(
     soonest_ms = 0  # The shortest possible wait, as a duration.
     if turn.throttled and (may_sleep or command.timeout_ms):
         soonest_ms = max(paused_ms, earliest_ms(limits, need))
-        if 0 < command.timeout_ms < soonest_ms:  # It would time out, so it takes no place.
-            turn = Turn(turn.tag, throttled=turn.throttled)
+    would_time_out = 0 < command.timeout_ms < soonest_ms
+    if would_time_out:  # It takes no place.
+        turn = Turn(turn.tag, throttled=turn.throttled)
     throttled = turn.throttled or Throttled(reason="")  # An empty reason means not throttled.
     deadline_ms = now_ms + command.timeout_ms if command.timeout_ms else 0
-    return replace(
+    record = replace(
         record,
         scopes=route.scopes,
         agent=route.agent_id,
@@ -449,6 +456,7 @@ def _extend(
         deadline_ms=deadline_ms if turn.sleeps else 0,
         earliest_ms=soonest_ms,
     )
+    return record if would_time_out else funded.with_place(record)
 
 
 def _without_requests(cost: Vector) -> Vector:

@@ -8,6 +8,7 @@ from email.utils import mktime_tz, parsedate_tz
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc import CallOutcome, ErrorScope
+from raftalloc.client.throttle.feedback import UNNAMED_MODEL
 from raftalloc.integrations.llm.payload import (
     COUNT_MAX,
     JsonObject,
@@ -122,9 +123,11 @@ def classify(
     elif code or status == 402 or (status == 400 and message.startswith(_BILLING_MESSAGES)):
         return Feedback(CallOutcome.BILLING_ERROR, code or "billing_error", is_permanent=True)
     if status == 429:
-        covers_model = (model and limits_per_model) or _names_model(error, model)
-        scope = ErrorScope.MODEL if covers_model else ErrorScope.LIMIT
-        return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay, scope)
+        if _names_model(error, model):
+            return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay, ErrorScope.MODEL)
+        if model and limits_per_model:
+            return Feedback(CallOutcome.RATE_LIMITED, UNNAMED_MODEL, delay, ErrorScope.MODEL)
+        return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay)
     if status == 408 or status >= 500:
         return Feedback(CallOutcome.FAILURE, f"HTTP {status}", delay, ErrorScope.MODEL)
     return Feedback(CallOutcome.UNKNOWN)

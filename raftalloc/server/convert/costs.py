@@ -41,7 +41,8 @@ CURRENCY_LENGTH_MAX: Final = 16
 
 def parse_set_prices(request: analytics_pb2.SetPricesRequest) -> SetPrices:
     prices = parse_price_list(request.prices)
-    return SetPrices(prices.prices, prices.token_prices, prices.currency, prices.timezone)
+    digest = validation.optional_name("digest", request.digest)
+    return SetPrices(prices.prices, prices.token_prices, prices.currency, prices.timezone, digest)
 
 
 def parse_price_list(message: analytics_pb2.PriceList) -> PricesSet:

@@ -150,6 +150,7 @@ def _health_to_proto(health: Health, now_ms: int) -> pb.ProviderStatus:
         breaker=health.breaker,
         open_until_ms=health.open_until_ms,
         rate_percent=health.percent,
+        pace=health.pace,
         paused_until_ms=health.paused_until_ms if health.paused_until_ms > now_ms else 0,
         billing_error=health.billing_error,
     )

@@ -15,8 +15,10 @@ from raftalloc.analytics.analysis.history import UNKNOWN_LEVEL, View
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core import work
+from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -126,7 +128,11 @@ class AnalyticsServicer:
     ) -> analytics_pb2.GetPricesResponse:
         """Return the price list."""
         prices = costs.prices_to_proto(self._engine.state.prices)
-        return analytics_pb2.GetPricesResponse(prices=prices, index=self._engine.index)
+        has_digest = self._engine.rules_version >= RULES_6
+        digest = digest_prices(self._engine.state.prices) if has_digest else ""
+        return analytics_pb2.GetPricesResponse(
+            prices=prices, index=self._engine.index, digest=digest
+        )
 
     async def _analyze(
         self, name: str, request: Any, response_type: type[Response], call: Call, *inputs: object

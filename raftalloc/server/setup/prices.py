@@ -10,6 +10,7 @@ from raftalloc.api.v1 import analytics_pb2, ledger_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.model.price_tables import parse_price_table
 from raftalloc.client.model.prices import FROM, Price, to_price_list
+from raftalloc.client.stubs.prices import rewrite_prices
 from raftalloc.config import Config
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import Command
@@ -68,8 +69,14 @@ class PriceHandler(Handler[Item]):
     def steps(
         self, changed: Entries[Item], deleted: Entries[Item], context: Context
     ) -> Iterator[Step]:
-        request = _build_request([each.request for each in context.result[self.section].values()])
-        yield Step([*changed, *deleted], lambda client: client.analytics.set_prices(request))
+        result = context.result[self.section]
+
+        def rewrite(stored: analytics_pb2.PriceList) -> analytics_pb2.PriceList:
+            entries = _entries(stored) | {name: result[name] for name in changed}
+            kept = [each.request for name, each in entries.items() if name not in deleted]
+            return _build_request(kept).prices
+
+        yield Step([*changed, *deleted], lambda client: rewrite_prices(client.analytics, rewrite))
 
 
 def _build_request(items: list[Item]) -> analytics_pb2.SetPricesRequest:

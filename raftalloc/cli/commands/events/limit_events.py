@@ -38,6 +38,12 @@ _CAUSES: Final = {
 }
 
 
+def _describe_rate(detail: Detail) -> str:
+    if pace := detail.get("base_rate", 0) * detail["percent"] // 100:
+        return f"at {pace} calls/min"
+    return f"at {detail['percent']}% of its rate"
+
+
 def describe_event(event_type: str, detail: Detail) -> str:
     """Describe a rate limiting event. Return an empty string for any other type."""
     if event_type not in _FORMATTERS:
@@ -86,7 +92,7 @@ _FORMATTERS: Final[dict[str, Callable[[Detail], str]]] = {
     "CallThrottled": lambda detail: "call delayed" if detail["wait_ms"] else "call refused",
     "CallsReported": "{successes} succeeded, {failures} failed".format_map,
     "BreakerChanged": lambda detail: detail["state"].replace("_", "-"),
-    "RateAdapted": "at {percent}% of its rate".format_map,
+    "RateAdapted": _describe_rate,
     "ClaimDropped": "{holder} left the line".format_map,
     "CircuitRemoved": lambda _: "",
     "LevelsLowered": lambda _: "lowered to what the provider has left",

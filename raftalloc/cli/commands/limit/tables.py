@@ -76,7 +76,7 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
         f"breaker: {provider.breaker.replace('_', '-')}", note=_describe_breaker(limit.breaker)
     )
     output.print_line(
-        f"adaptive rate: {provider.rate_percent}%", note=_describe_adaptive(limit.adaptive)
+        f"adaptive rate: {_format_adaptive_rate(provider)}", note=_describe_adaptive(limit.adaptive)
     )
     if limit.fallback_percent:
         shares = f"{status.fallback_leases} of {limit.fallback_clients} shares taken"
@@ -89,9 +89,8 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
         for reason in _stop_reasons(stop.status, limit.name):
             output.print_line(f"stopped: {callers}: {reason}")
         if stop.status.rate_percent < 100:
-            output.print_line(
-                f"slowed: {callers}: at {stop.status.rate_percent}% of the rate after 429s"
-            )
+            rate = _format_adaptive_rate(stop.status, "% of the rate")
+            output.print_line(f"slowed: {callers}: at {rate} after 429s")
     if omitted := status.stopped_count - len(status.stopped):
         output.print_line(f"stopped: {omitted} more")
 
@@ -112,6 +111,10 @@ def _format_rate(rate: throttle_pb2.BucketRate) -> str:
     return f"{rate.dimension}={Rate(rate.amount, rate.period_ms)}"
 
 
+def _format_adaptive_rate(status: throttle_pb2.ProviderStatus, unit: str = "%") -> str:
+    return f"{status.pace} calls/min" if status.pace else f"{status.rate_percent}{unit}"
+
+
 def _levels(status: throttle_pb2.RateLimitStatus) -> Iterator[tuple[str, int, int, int]]:
     """Yield each setting of a limit with its available, total and held amounts."""
     for bucket in status.buckets:
@@ -128,7 +131,7 @@ def _format_state(status: throttle_pb2.RateLimitStatus, available: int) -> str:
         ("billing error", provider.billing_error),
         (f"breaker {provider.breaker.replace('_', '-')}", provider.breaker != "closed"),
         ("paused", provider.paused_until_ms),
-        (f"slowed to {provider.rate_percent}%", provider.rate_percent < 100),
+        (f"slowed to {_format_adaptive_rate(provider)}", provider.rate_percent < 100),
         (f"{status.stopped_count} {effect}", status.stopped_count),
         ("empty", available <= 0),
     )

@@ -3,7 +3,7 @@
 A provider has one `Limit` per scope. A holder's tokens stay held until it reports their use.
 
 Besides the limits that operators configure, there are derived ones: an allocation's rate, the rate
-that allocations leave over, a model's lowered rate, and copies of an agent's limit, one per tenant.
+that allocations leave over, a rate that 429s have lowered, and copies of an agent's limit, one per tenant.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that token request.
@@ -34,6 +34,7 @@ from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType
+from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.sleepers import Sleepers
 
 MILLI: Final = 1_000
@@ -198,8 +199,8 @@ class Tally(NamedTuple):
 class Health(NamedTuple):
     """The state of one circuit.
 
-    Probes go through a billing block, a long pause or a half-open breaker. Only the whole provider
-    and its models adapt their rates, by AIMD.
+    Probes go through a billing block, a long pause or a half-open breaker. Only provider accounts
+    and their models adapt their rates, by AIMD.
 
     Attributes:
         counts: While half-open, `counts.calls` counts successful probes. Without the rule
@@ -215,6 +216,7 @@ class Health(NamedTuple):
         opened_by: The caller whose failures alone opened the breaker, if any.
         stopped_by: The last few narrower circuits whose reports blocked it or paused it for long. If
             one of them reports such an error again, it is stopped instead of this circuit.
+        base_rate: Calls per minute to which `percent` also applies, or 0; see `core.throttle.pace`.
     """
 
     counts: CallCounts = CallCounts()
@@ -230,6 +232,12 @@ class Health(NamedTuple):
     remove_ms: int = 0
     opened_by: tuple[str, ...] = ()
     stopped_by: tuple[tuple[str, ...], ...] = ()
+    base_rate: int = 0
+
+    @property
+    def pace(self) -> int:
+        """The calls per minute that the circuit is slowed to, or 0 if only configured rates apply."""
+        return self.base_rate * self.percent // 100
 
     @property
     def deadline_ms(self) -> int:
@@ -250,6 +258,8 @@ class Health(NamedTuple):
 
 
 HEALTHY: Final = Health()
+Traffic = tuple[tuple[int, int], ...]
+"""(start time, calls) for each recent second in which a circuit had calls, oldest first."""
 
 
 @dataclass(slots=True)
@@ -264,6 +274,7 @@ class Provider:
         pollers: Derived: the polling holders that have an earmark. No decision depends on their order.
         circuits: The health of quotas, agents and models that have had errors.
         tallies: Recent outcomes by circuit, least recently reported first.
+        traffic: Recent calls by account and model, least recently used first.
     """
 
     name: str
@@ -275,6 +286,7 @@ class Provider:
     sleepers: Sleepers = field(default_factory=Sleepers)
     circuits: dict[Circuit, Health] = field(default_factory=dict)
     tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
+    traffic: OrderedDict[Circuit, Traffic] = field(default_factory=OrderedDict)
 
     def is_healthy(self, now_ms: int) -> bool:
         """Return True if no call is stopped. False may only mean that some circuit was stopped lately."""
@@ -339,6 +351,7 @@ class Throttle:
         self.providers: dict[str, Provider] = {}
         # Derived: the number of configured limits.
         self.limit_count = 0
+        self.budget_queues = BudgetQueues()
         # A separate heap, so that a backlog of holds never delays an allocation's timers.
         self.deadlines = deadlines.Deadlines(self._deadline_ms)
         self._pushes_left = STALE_TIMERS_MIN  # Until the next `rebuild_deadlines`.

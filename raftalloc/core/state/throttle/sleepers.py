@@ -3,8 +3,8 @@
 A throttled holder can sleep until the server wakes it instead of polling. Holders behind it in the
 fair queue must leave its earmark alone. `earmarked_scopes` gives the limits to which it applies.
 
-A holder that sleeps through a pause of the provider has no earmark, and appears only in `records`
-and `groups`.
+A holder that sleeps through a pause of the provider, or waits for a budget, has no earmark. It appears
+only in `records` and `groups`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ Key = TypeVar("Key")
 
 
 def place_of(record: RateDrawn) -> Place:
-    """Return a holder's position in the fair queue."""
-    return -record.rank, record.tag, record.holder
+    """Return a holder's position in the fair queue, or among the waiters for its budget."""
+    return -record.rank, record.budget_since_ms or record.tag, record.holder
 
 
 def awaited_scope(record: RateDrawn) -> str:
@@ -148,7 +148,7 @@ class Sleepers:
 def group_of(record: RateDrawn) -> Group:
     """Return the group of sleepers that wait for the same tokens as this holder."""
     dimensions = tuple(dict(record.sleeps_for)) if record.claim else ()
-    return awaited_scope(record), dimensions
+    return record.awaited_budget or awaited_scope(record), dimensions
 
 
 def _remove(lists: dict[Key, list[Place]], key: Key, place: Place) -> None:

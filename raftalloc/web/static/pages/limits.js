@@ -53,7 +53,8 @@ export function waiterNotices(limits) {
 }
 
 function restrictions(status) {
-  const slowdown = status.rate_percent < 100 ? [`The rate is lowered to ${status.rate_percent}% after 429 responses.`] : [];
+  const rate = status.pace > 0 ? `${status.pace} calls a minute` : `${status.rate_percent}%`;
+  const slowdown = status.rate_percent < 100 ? [`The rate is lowered to ${rate} after 429 responses.`] : [];
   return [...stopReasons(status), ...slowdown];
 }
 

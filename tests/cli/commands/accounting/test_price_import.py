@@ -1,6 +1,7 @@
 """`raftalloc price import`, checked against genai-prices' own calculator."""
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from genai_prices import Usage, calc_price
@@ -100,3 +101,11 @@ def test_a_team_key_takes_one_command_and_its_spending_can_be_corrected(cli, rep
     assert "30.5" in cli("quota list").output
     assert "a batch job" in cli("audit log --kind budget --json").output
     assert "reason" in cli("quota adjust research cost=-2 --reason ' '", exit_code=2).output
+
+
+@pytest.mark.slow
+def test_simultaneous_price_changes_are_all_kept(replica):
+    names = [f"provider{number}" for number in range(8)]
+    with ThreadPoolExecutor(len(names)) as pool:
+        list(pool.map(lambda name: replica.update_prices(token_rates={name: {"tokens": 1}}), names))
+    assert {each.provider for each in replica.get_prices().token_rates} >= set(names)

@@ -8,6 +8,7 @@ from raftalloc.core.model.rejections.codes import (
     COST_EXCEEDS_BURST,
     HOLDER,
     NO_RATE_GRANTED,
+    PRICES_CHANGED,
     STALE_DRAW,
     THROTTLE_FULL,
     UNKNOWN_RATE_LIMIT,
@@ -46,6 +47,13 @@ SPECS: Final = (
                 "name one of these providers",
             ),
         ),
+    ),
+    RejectionSpec(
+        code=PRICES_CHANGED,
+        category="ABORTED",
+        meaning="The price list was changed after it was read.",
+        message="the price list was changed concurrently",
+        remedy="read the prices again and repeat the change",
     ),
     RejectionSpec(
         code=STALE_DRAW,

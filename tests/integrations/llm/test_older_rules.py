@@ -1,0 +1,32 @@
+"""A 429 that names no model lowers a rate under every rules version."""
+
+import httpx
+import pytest
+
+from raftalloc import SyncResourceManager
+from raftalloc.integrations.llm import rate_limited
+from raftalloc.server.wiring import components
+from tests.integrations.llm.support import eventually
+from tools.support.mock_provider.replies import json_reply
+from tools.support.waiting import WAIT_TIMEOUT_S
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rules", "percents"), [(4, [50]), (5, [100, 50])])
+def test_the_whole_limit_is_slowed_unless_models_have_rates(
+    provider, tmp_path, monkeypatch, rules, percents
+):
+    def read_percents():
+        limit = manager.get_rate_limit("aws")
+        return [each.rate_percent for each in (limit, *limit.stopped)]
+
+    monkeypatch.setattr(components, "RULES_VERSION", rules)
+    provider.script = lambda: json_reply(
+        {"message": "Too many requests"}, 429, {"retry-after": "50"}
+    )
+    with SyncResourceManager(data_dir=str(tmp_path), timeout=WAIT_TIMEOUT_S) as manager:
+        manager.set_rate_limit("aws", requests="600/min")
+        limiter = manager.rate_limiter("aws", agent_id="risk-0")
+        with rate_limited(httpx.Client(trust_env=False, timeout=WAIT_TIMEOUT_S), limiter) as client:
+            client.post(f"{provider.url}/model/nova/converse", json={"messages": []})
+        eventually(read_percents, percents)
