@@ -114,7 +114,8 @@ class Quote(NamedTuple):
             counts = Counts(0, output, cache_write_1h=prompt)
         elif plan.cache_seconds:
             counts = Counts(0, output, cache_write=prompt)
-        unseen = prompt - self.forecast.typical.input if plan.unknowns.input else 0
+        has_media = plan.unknowns.input or plan.unknowns.images
+        unseen = prompt - self.forecast.typical.input if has_media else 0
         held = self.price(counts, unseen)
         if plan.tools and plan.tools.fees and held.cost_nanos is not None:
             nanos = min(held.cost_nanos + CAUTIOUS_FEE_NANOS, COUNT_MAX)
@@ -258,7 +259,7 @@ class Call(Exchange):
         typical, cautious, _ = self.quote.forecast
         # An early count replaces the guess at unseen input.
         counted = seen.input + seen.cache_read + seen.cache_write + seen.cache_write_1h
-        prompt = min(ahead.input, max(typical.input, counted))
+        prompt = max(typical.input, counted)
         output = ahead.output
         if reader.shows_output:
             output = seen.output + self.quote.generated(REPORT_LAG_SECONDS).output

@@ -7,7 +7,7 @@ from typing import Final
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, content_tokens
 from raftalloc.integrations.llm.payload import JsonObject
 
-OUTPUT_FIELDS: Final = ("candidates", "choices", "content", "message", "output", "text")
+OUTPUT_FIELDS: Final = ("candidates", "choices", "content", "message", "output", "steps", "text")
 """The members of a whole response that hold its content."""
 
 _TEXT_FIELDS: Final = frozenset((

@@ -14,10 +14,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SECONDS_MAX: Final = 24 * 3_600
+INVOCATION_METRICS: Final = "amazon-bedrock-invocationMetrics"
 
 _BEDROCK_FIELDS: Final = {
     "inputTokens": "input_tokens",
     "outputTokens": "output_tokens",
+    "totalTokens": "total_tokens",
     "cacheReadInputTokens": "cache_read_input_tokens",
     "cacheWriteInputTokens": "cache_creation_input_tokens",
     # InvokeModel has only these names. Converse has both.
@@ -43,6 +45,12 @@ _GEMINI_UNITS: Final = {
     "cacheTokensDetails": "cache_{}_read_tokens",
     "candidatesTokensDetails": "output_{}_tokens",
 }
+_INTERACTION_UNITS: Final = {
+    "input_tokens_by_modality": "input_{}_tokens",
+    "tool_use_tokens_by_modality": "input_{}_tokens",
+    "cached_tokens_by_modality": "cache_{}_read_tokens",
+    "output_tokens_by_modality": "output_{}_tokens",
+}
 _MODALITIES: Final = {"AUDIO": "audio", "IMAGE": "image", "DOCUMENT": "image", "VIDEO": "video"}
 
 
@@ -51,6 +59,8 @@ def find_usage(document: JsonObject) -> JsonObject:
     if usage := as_object(document.get("usage")):
         if "inputTokens" in usage:
             return _from_bedrock(usage, document)
+        if "total_input_tokens" in usage:
+            return _from_interaction(usage)
         if "billed_units" in usage:  # Cohere
             return as_object(usage["billed_units"])
         if usage.get("type") == "duration":  # a transcription
@@ -75,6 +85,13 @@ def usage_in_headers(headers: Mapping[str, str]) -> JsonObject:
         if text.isdecimal() and len(text) < 10:
             usage[f"{side}_tokens"] = int(text)
     return {"output_tokens": 0, **usage} if "input_tokens" in usage else {}
+
+
+def usage_in_metrics(event: JsonObject) -> JsonObject:
+    """Return the same counts from the last event of a Bedrock model's own stream."""
+    metrics = as_object(event.get(INVOCATION_METRICS))
+    counts = {f"{side}Tokens": metrics.get(f"{side}TokenCount") for side in ("input", "output")}
+    return counts | {field: metrics[field] for field in _BEDROCK_FIELDS if field in metrics}
 
 
 def read_units(usage: JsonObject) -> dict[str, float]:
@@ -115,24 +132,46 @@ def _from_duration(seconds: object) -> JsonObject:
 
 
 def _from_gemini(usage: JsonObject) -> JsonObject:
+    total = usage.get("totalTokenCount")
     if "promptTokenCount" not in usage:  # Vertex AI's early chunks have only the traffic type.
-        return {}
+        return {"total_tokens": total} if total else {}
     if "promptTokenDetails" in usage:  # the spelling of embeddings
         usage = {"promptTokensDetails": usage["promptTokenDetails"], **usage}
-    units = Counter[str]()
-    for field, name in _GEMINI_UNITS.items():
-        for entry in map(as_object, as_list(usage.get(field))):
-            modality = _MODALITIES.get(as_text(entry.get("modality")))
-            if modality and (count := first_count(entry, "tokenCount")):
-                units[name.format(modality)] += count
+    units = _count_modalities(usage, _GEMINI_UNITS)
     tier = as_text(usage.get("serviceTier") or usage.get("trafficType"))
     translated = {
         "prompt_tokens": _add(usage, "promptTokenCount", "toolUsePromptTokenCount"),
         "completion_tokens": _add(usage, "candidatesTokenCount", "thoughtsTokenCount"),
         "cached_tokens": usage.get("cachedContentTokenCount"),
+        "total_tokens": total,
         "service_tier": tier.lower().removeprefix("on_demand_"),
     }
     return _Translated(translated, units)
+
+
+def _from_interaction(usage: JsonObject) -> JsonObject:
+    """Translate the usage of Gemini's Interactions API."""
+    units = _count_modalities(usage, _INTERACTION_UNITS)
+    for entry in map(as_object, as_list(usage.get("grounding_tool_count"))):
+        if entry.get("type") == "google_search" and (count := first_count(entry, "count")):
+            units["web_searches"] += count
+    translated = {
+        "prompt_tokens": _add(usage, "total_input_tokens", "total_tool_use_tokens"),
+        "completion_tokens": _add(usage, "total_output_tokens", "total_thought_tokens"),
+        "cached_tokens": usage.get("total_cached_tokens"),
+        "total_tokens": usage.get("total_tokens"),
+    }
+    return _Translated(translated, units)
+
+
+def _count_modalities(usage: JsonObject, names: Mapping[str, str]) -> Counter[str]:
+    units = Counter[str]()
+    for field, name in names.items():
+        for entry in map(as_object, as_list(usage.get(field))):
+            modality = _MODALITIES.get(as_text(entry.get("modality")).upper())
+            if modality and (count := first_count(entry, "tokenCount", "tokens")):
+                units[name.format(modality)] += count
+    return units
 
 
 def _add(usage: JsonObject, *keys: str) -> int:

@@ -1,4 +1,4 @@
-"""Recognize the purpose and the model of a request."""
+"""Recognize the purpose and the model of a request, for the SDK wrapper and the proxy."""
 
 from __future__ import annotations
 
@@ -10,18 +10,45 @@ from raftalloc.integrations.llm.payload import JsonObject, as_text
 
 MODEL_LENGTH_MAX: Final = 128
 
-_TOKEN_COUNTING: Final = re.compile(
-    r"/(count[_-]tokens(:\w+)?|input_tokens|tokenize)$|:countTokens$"
+_BASE: Final = (
+    r"(/(v\d\w*|api|beta|openai|anthropic|inference|compatible-mode))*(/deployments/[\w.-]+)?"
 )
+_GOOGLE_MODEL: Final = r"(/publishers/google)?/models/[\w.@-]+"
+# An ARN may name a model, but not stored data such as a prompt.
+_BEDROCK_ARN: Final = (
+    r"arn:aws[a-z-]*:bedrock:[a-z0-9-]*:\d*:((application-)?inference-profile|(default-)?prompt-router"
+    r"|(foundation|imported|provisioned)-model|custom-model-deployment|custom-model/[\w.:-]+)/"
+)
+_BEDROCK_MODEL: Final = rf"/model/({_BEDROCK_ARN})?[\w.:-]+"
+
+
+class _Endpoints:
+    """Patterns for the operations that share a purpose, in the three styles of path."""
+
+    def __init__(self, rest: str, google: str, bedrock: str = "(?!)") -> None:
+        self.anywhere = re.compile(rf"(/({rest})|:({google})|/model/.+/({bedrock}))$")
+        # A suffix alone also matches stored data, such as /v1/threads/ID/messages.
+        self.standard = re.compile(
+            rf"{_BASE}(/({rest})|{_GOOGLE_MODEL}:({google}))|{_BEDROCK_MODEL}/({bedrock})"
+        )
+
+
+_GENERATION: Final = _Endpoints(
+    rest="(chat/)?completions|responses(/compact)?|messages|interactions",
+    google="generateContent|streamGenerateContent",
+    bedrock="converse(-stream)?|invoke(-with-response-stream)?",
+)
+_EMBEDDING: Final = _Endpoints(rest="embeddings", google="embedContent|batchEmbedContents")
+_TOKEN_COUNTING: Final = _Endpoints(
+    rest=r"(messages/)?count[_-]tokens(:\w+)?|(responses/)?input_tokens|tokenize",
+    google="countTokens",
+    bedrock="count-tokens",
+)
+_MODEL_LIST: Final = re.compile(rf"{_BASE}/models(/[\w.:@/-]+)?")
+_UPLOADS: Final = ("/audio/transcriptions", "/audio/translations", "/images/edits")
 _STORED_RESPONSE: Final = re.compile(
-    r"/(?:responses|chat/completions)/(?!compact$|input_tokens$)([^/]+)(?:/cancel)?$"
+    r"/(?:responses|chat/completions|interactions)/(?!compact$|input_tokens$)([^/]+)(?:/cancel)?$"
 )
-_GENERATION_PATHS: Final = ("/completions", "/responses", "/messages", "/responses/compact")
-_OTHER_MODEL_PATHS: Final = re.compile(
-    r"/(embeddings|audio/(transcriptions|translations)|images/edits)$"
-    r"|/model/.+/(invoke|converse)[\w-]*$|:(embedContent|batchEmbedContents)$"
-)
-_EMBEDDING: Final = re.compile(r"/embed(dings)?$|:(embedContent|batchEmbedContents)$")
 # Managing stored data runs no model.
 _STORAGE: Final = re.compile(
     r"/(files|uploads|moderations|vector_stores|conversations|assistants|fileSearchStores)\b"
@@ -40,10 +67,28 @@ _MODEL_IN_PATH: Final = re.compile(
 )
 
 
+def is_standard_model_call(method: str, path: str) -> bool:
+    """Check for a generation or an embedding at a provider's usual path, which names no stored data."""
+    is_known = _GENERATION.standard.fullmatch(path) or _EMBEDDING.standard.fullmatch(path)
+    return method == "POST" and bool(is_known)
+
+
+def is_standard_free_call(method: str, path: str) -> bool:
+    """Check likewise for a call that counts tokens or lists models."""
+    if method == "GET":
+        return bool(_MODEL_LIST.fullmatch(path))
+    return method == "POST" and bool(_TOKEN_COUNTING.standard.fullmatch(path))
+
+
+@functools.lru_cache(256)
+def _reports_usage(path: str) -> bool:
+    return bool(_GENERATION.anywhere.search(path) or _EMBEDDING.anywhere.search(path))
+
+
 @functools.lru_cache(256)
 def counts_tokens(path: str) -> bool:
     """Check for a token counting endpoint, which is free and has a limit of its own."""
-    return bool(_TOKEN_COUNTING.search(path))
+    return bool(_TOKEN_COUNTING.anywhere.search(path))
 
 
 def stored_response_id(path: str) -> str:
@@ -61,7 +106,7 @@ def runs_model(path: str, body: JsonObject) -> bool:
     """Check for a generation or an embedding. Hosts differ in their paths, so the body decides."""
     if counts_tokens(path) or _is_free(path):
         return False
-    if path.endswith(_GENERATION_PATHS) or _OTHER_MODEL_PATHS.search(path):
+    if _reports_usage(path) or path.endswith(_UPLOADS):
         return True
     has_prompt = any(field in body for field in _PROMPT_FIELDS)
     return has_prompt and ("max_tokens" in body or bool(model_name(path, body)))
@@ -69,12 +114,12 @@ def runs_model(path: str, body: JsonObject) -> bool:
 
 @functools.lru_cache(256)
 def embeds(path: str) -> bool:
-    return bool(_EMBEDDING.search(path))
+    return bool(_EMBEDDING.anywhere.search(path)) or path.endswith("/embed")  # Cohere
 
 
 def hides_cost(path: str, body: JsonObject) -> bool:
     """Check for a call that may cost money, and whose response would not report its usage."""
-    if path.endswith(_GENERATION_PATHS):
+    if _reports_usage(path):
         return False
     if path.endswith("/audio/transcriptions"):
         return body.get("response_format") in ("text", "srt", "vtt") or not model_name(path, body)

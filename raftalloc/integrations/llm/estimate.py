@@ -12,6 +12,8 @@ BYTES_PER_TOKEN: Final = 4
 ATTACHMENT_TOKENS: Final = 1_600
 DEFAULT_OUTPUT_TOKENS: Final = 1_024
 OUTPUT_LIMITS: Final = ("max_completion_tokens", "max_output_tokens", "max_tokens")
+NO_OUTPUT_LIMIT: Final = -1
+"""llama.cpp generates without a limit for this value."""
 CHOICE_COUNTS: Final = ("n", "best_of")
 UPLOAD_BYTES: Final = "upload bytes"
 """The key under which a parsed form has the size of its files."""
@@ -23,6 +25,7 @@ _NESTED_LIMITS: Final = ("maxOutputTokens", "max_output_tokens", "maxTokens")
 _NESTED_CHOICE_COUNTS: Final = ("candidateCount", "candidate_count")
 _TEXT_FIELDS: Final = (
     "arguments", "content", "input", "instructions", "output", "prompt", "suffix", "system", "text",
+    "inputText", "system_instruction",
 )  # fmt: skip
 # Any other list or object in a request, such as a tool or a response schema, reaches the model.
 _SETTINGS: Final = (
@@ -81,6 +84,8 @@ def output_limit(body: JsonObject, default: int = 0) -> int:
 
 def declared_limit(body: JsonObject) -> tuple[str, int]:
     """Return the name and value of a request's output limit, or ("", 0)."""
+    if NO_OUTPUT_LIMIT in map(body.get, OUTPUT_LIMITS):
+        return "", 0
     return _largest_setting(body, OUTPUT_LIMITS, _NESTED_LIMITS)
 
 

@@ -4,16 +4,16 @@ A request may have no output limit, and may have input whose tokens it does not 
 hold a cautious estimate. For output, that shrinks towards twice the largest recent usage as calls
 are seen. For input it never shrinks, because one attachment says nothing about the next.
 Only the typical usage must fit the balance, so caution makes calls wait but never rejects one.
+Nor is caution billed: a call that reports no usage costs its best estimate.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from itertools import compress
+from statistics import median_low
 from typing import Final, NamedTuple
 
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
-from raftalloc.integrations.llm.payload import COUNT_MAX
 from raftalloc.integrations.llm.recent import Recent
 
 CAUTIOUS_OUTPUT_TOKENS: Final = 32_768
@@ -28,11 +28,13 @@ class Unknowns(NamedTuple):
 
     Attributes:
         output: Whether it generates without a limit.
-        input: Whether it has attachments, stored input or hosted tools.
+        input: Whether it has stored input, hosted tools, or attachments other than images.
         previous_id: The stored response that it continues, if any.
         attached: See `Unseen`.
         encoded: See `Unseen`.
         tools: Whether it has hosted tools.
+        images: See `Unseen`.
+        likely: See `Unseen`.
     """
 
     output: bool = False
@@ -41,11 +43,14 @@ class Unknowns(NamedTuple):
     attached: int = 0
     encoded: int = 0
     tools: bool = False
+    images: int = 0
+    likely: int | None = None
 
     @property
     def kind(self) -> str:
-        """The names of the attributes that are set, except `output`. It is empty for plain text."""
-        return " ".join(compress(self._fields[1:], self[1:]))
+        """The sorts of input that the request does not show. It is empty for plain text."""
+        names = ("input", "previous_id", "attached", "encoded", "tools", "images")
+        return " ".join(name for name in names if getattr(self, name))
 
 
 class Forecast(NamedTuple):
@@ -77,15 +82,14 @@ class Forecaster:
         stored = self._responses.get(f"{caller} {previous_id}") if previous_id else 0
         prompt += stored or 0
         unreported = 0
-        is_unknown = unknowns.input or stored is None
+        is_unknown = unknowns.input or stored is None or unknowns.images > CAUTIOUS_INPUT_TOKENS
+        caution = CAUTIOUS_INPUT_TOKENS if is_unknown else unknowns.images
         if is_unknown or unknowns.encoded:
             similar = tuple(self._surpluses.get(f"{key} {unknowns.kind}") or ())
-            caution = CAUTIOUS_INPUT_TOKENS if is_unknown else 0
-            surplus = max(surplus, caution + unknowns.encoded, *similar)
-            bound = COUNT_MAX if stored is None else unknowns.attached + unknowns.encoded
-            unreported = max(similar, default=min(bound, CAUTIOUS_INPUT_TOKENS))
-            if bound and not unknowns.tools:
-                unreported = min(unreported, bound)
+            unreported = _likely_surplus(unknowns, similar, stored)
+            surplus = max(surplus, caution + unknowns.encoded, unreported, *similar)
+        else:
+            surplus += caution
         typical = cautious = estimate.output
         if unknowns.output:
             choices = max(1, estimate.output // DEFAULT_OUTPUT_TOKENS)
@@ -108,6 +112,19 @@ class Forecaster:
 
     def record_response(self, caller: str, response_id: str, actual: Tokens) -> None:
         self._responses.put(f"{caller} {response_id}", sum(actual))
+
+
+def _likely_surplus(unknowns: Unknowns, similar: tuple[int, ...], stored: int | None) -> int:
+    """Estimate unseen input from its content, or else from similar calls. Without either, add nothing.
+
+    `stored` is the size of the response that the call continues, or None if that is unknown.
+    """
+    if unknowns.likely is not None or not similar:
+        return (unknowns.likely or 0) + unknowns.encoded
+    usual = max(0, median_low(similar) - (stored or 0))
+    bound = unknowns.attached + unknowns.encoded + unknowns.images
+    is_bounded = bound and stored is not None and not unknowns.tools
+    return min(usual, bound) if is_bounded else usual
 
 
 def _append(samples: Recent[deque[int]], key: str, value: int) -> None:

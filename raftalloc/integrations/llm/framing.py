@@ -42,6 +42,8 @@ _BILLED: Final[Shape] = {
     **_RESPONSE,
     "response": _RESPONSE,
     "message": _RESPONSE,
+    "interaction": _RESPONSE,
+    "event_type": None,
     "item": _ITEM,
     "content_block": {"type": None, "name": None},
     "delta": {"stop_reason": None},

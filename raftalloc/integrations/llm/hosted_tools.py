@@ -24,7 +24,8 @@ _OWN_TOOLS: Final = {
 }  # fmt: skip
 """The caller runs these, or they only search the request's other tools."""
 _FREE_TOOLS: Final = {
-    "advisor", "codeExecution", "fileSearch", "mcp", "mcp_toolset", "urlContext", "web_fetch",
+    "advisor", "codeExecution", "fileSearch", "mcp", "mcp_toolset", "mcpServer", "urlContext",
+    "web_fetch",
 }  # fmt: skip
 """These cost only the tokens that the response reports."""
 _FEES: Final = {
@@ -65,6 +66,8 @@ def find_hosted_tools(
     if not (tools or always_searches):
         return None
     names = {name for tool in tools for name in _names(as_object(tool))} - _OWN_TOOLS
+    if path.endswith("/interactions"):  # Its types are Gemini's keys, in snake case.
+        names = set(map(_camel_case, names)) - _OWN_TOOLS
     if always_searches:
         names.add("web_search_options")
     if not names:
@@ -97,6 +100,8 @@ def _declared_tools(body: JsonObject, parts: list[JsonObject]) -> Iterator[objec
         kind = part.get("type")
         if kind in ("additional_tools", "tool_search_output"):
             yield from as_list(part.get("tools"))
+        elif kind == "system_input":
+            yield from as_list(part.get("added_tools"))
         elif kind == "tool_addition":
             yield as_object(part.get("tool")).get("definition")
 
@@ -112,4 +117,8 @@ def _names(tool: JsonObject) -> Iterator[str]:
     elif "name" not in tool and "function" not in tool:  # The caller's own tools need no type.
         for key, value in tool.items():
             if value is not None:
-                yield _UNDERSCORE.sub(lambda match: match[1].upper(), key)
+                yield _camel_case(key)
+
+
+def _camel_case(name: str) -> str:
+    return _UNDERSCORE.sub(lambda match: match[1].upper(), name)

@@ -55,6 +55,11 @@ _USAGE: Final[Shape] = {
         inputTokens outputTokens totalTokens cacheDetails cacheReadInputTokens
         cacheReadInputTokenCount cacheWriteInputTokens cacheWriteInputTokenCount
     """),  # Bedrock
+    **_fields("""
+        total_input_tokens total_cached_tokens total_tool_use_tokens total_output_tokens
+        total_thought_tokens initial_input_tokens grounding_tool_count input_tokens_by_modality
+        cached_tokens_by_modality tool_use_tokens_by_modality output_tokens_by_modality
+    """),  # Gemini's Interactions API
     "iterations": {**_TOTALS, "output_tokens_details": _OUTPUT},
     "server_tool_use": _fields("web_search_requests web_fetch_requests tool_search_requests"),
     "billed_units": _COUNTS,  # Cohere

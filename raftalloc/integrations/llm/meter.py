@@ -102,14 +102,17 @@ class Meter:
         tools = find_hosted_tools(path, model, body, parts) if runs_model else None
         unknowns = Unknowns()
         if any(estimate) and not is_own_estimate:
-            unseen = find_unseen_input(body)
+            unseen = find_unseen_input(body, model)
+            previous_id = body.get("previous_response_id") or body.get("previous_interaction_id")
             unknowns = Unknowns(
                 output=bool(estimate.output) and not limit[1],
                 input=tools is not None or unseen.is_unknown,
-                previous_id=as_text(body.get("previous_response_id")),
+                previous_id=as_text(previous_id),
                 attached=unseen.attached,
                 encoded=unseen.encoded,
                 tools=tools is not None,
+                images=unseen.images,
+                likely=unseen.likely,
             )
         tier = find_tier(body)
         per_model = provider.limits_per_model or bool(endpoints.model_in_path(path))

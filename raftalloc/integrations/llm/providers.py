@@ -65,7 +65,7 @@ OPENAI: Final = Provider(host=r"(.+\.)?api\.openai\.com")
 # Key and format: openai/lib/azure.py inherits OpenAI's.
 AZURE: Final = Provider(
     host=r".+\.(openai|cognitiveservices|services\.ai)\.azure\.com",
-    path=r"^/openai/",
+    path=r"^/openai/(?!v1/)",  # Groq and others also serve /openai/v1.
     output_limit=OutputLimit.ADDED,
 )
 
@@ -87,7 +87,7 @@ ANTHROPIC: Final = Provider(
 GEMINI: Final = Provider(
     host=r"generativelanguage\.googleapis\.com",
     path=(
-        r"/v1beta/(models|openai)\b"
+        r"/v1beta/(models|openai)\b|/v1\w*/interactions\b"
         r"|:(generateContent|streamGenerateContent|embedContent|batchEmbedContents|countTokens)$"
     ),
     output_limit=OutputLimit.IGNORED,
@@ -135,7 +135,10 @@ OPENROUTER: Final = Provider(
 
 # Any other host is assumed to count like the API that it imitates, and to have one limit for all models.
 ANTHROPIC_COMPATIBLE: Final = replace(ANTHROPIC, host="", path="/messages$", limits_per_model=False)
-OPENAI_COMPATIBLE: Final = replace(OPENAI, host="", limits_per_model=False)
+# Charging for an unused output limit is OpenAI's own policy, which a self-hosted server does not share.
+OPENAI_COMPATIBLE: Final = replace(
+    OPENAI, host="", output_limit=OutputLimit.RESERVED, limits_per_model=False
+)
 
 _PROVIDERS: Final = (BEDROCK, GEMINI, OPENROUTER, OPENAI, ANTHROPIC, ANTHROPIC_COMPATIBLE, AZURE)
 

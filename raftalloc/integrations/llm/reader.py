@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.llm.billable import Counts
 from raftalloc.integrations.llm.content import OUTPUT_FIELDS, measure_content
+from raftalloc.integrations.llm.dialects import INVOCATION_METRICS, usage_in_metrics
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.hosted_tools import HostedTools
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 _FINAL_EVENTS: Final = (DONE, "message_stop", "response.completed", "response.incomplete")
 _USAGE_EVENTS: Final = ("transcript.text.done", "speech.audio.done", "image_generation.completed")
+_INTERACTION_EVENTS: Final = ("interaction.", "step.", "content.")
 _UNFINISHED: Final = ("queued", "in_progress")
 _NO_TOOLS: Final = HostedTools()
 _ID_LENGTH_MAX: Final = 1_024
@@ -83,8 +85,13 @@ class ResponseReader:
     def feed(self, chunk: bytes) -> None:
         """Consume the next part of the decompressed body. An empty chunk marks its end."""
         for document in self._framing.feed(chunk):
-            if self._is_stream:
+            if self._is_stream and as_text(document.get("event_type")).startswith(
+                _INTERACTION_EVENTS
+            ):
+                self._read_interaction_event(document)
+            elif self._is_stream:
                 self._read_event(document)
+                self._read_metrics(document)
             else:
                 self._read_document(document)
                 self.document_tokens += self._unreported_tokens(document)
@@ -165,6 +172,27 @@ class ResponseReader:
         if has_own_usage:
             self._usage_is_current = True
 
+    def _read_metrics(self, event: JsonObject) -> None:
+        """Take Bedrock's counts, unless the model has given its own."""
+        if INVOCATION_METRICS in event and not self.has_final_usage:
+            self.reported.update({"usage": usage_in_metrics(event)})
+            self.complete = self._has_final_usage = True
+
+    def _read_interaction_event(self, event: JsonObject) -> None:
+        """Read an event of Gemini's Interactions API. Those of its steps may have the usage so far."""
+        self._has_events = self._is_known_stream = True
+        delta = as_object(event.get("delta"))
+        self._measure([], delta, is_reasoning=delta.get("type") == "thought_summary")
+        interaction = as_object(event.get("interaction"))
+        usage = event.get("usage") or as_object(event.get("metadata")).get("total_usage")
+        if interaction:
+            self._usage_is_current |= self._read_document(interaction)
+        self._usage_is_current |= self.reported.update({"usage": usage})
+        if (interaction or event).get("status") not in (None, *_UNFINISHED):
+            self._has_finished = True
+            self._has_final_usage = self._usage_is_current
+            self.complete |= bool(interaction)
+
     def _read_document(self, document: JsonObject) -> bool:
         """Return whether the document had usage."""
         error = document if document.get("object") == "error" else document.get("error")
@@ -174,7 +202,8 @@ class ResponseReader:
             is_running = document.get("status") in _UNFINISHED
             self.pending_id = as_text(document.get("id"))[:_ID_LENGTH_MAX] if is_running else ""
         self.is_background |= document.get("background") is True
-        if document.get("object") == "response":
+        is_interaction = "total_input_tokens" in as_object(document.get("usage"))
+        if is_interaction or document.get("object") == "response":
             self.response_id = as_text(document.get("id"))[:_ID_LENGTH_MAX]
         if not TOOL_FIELDS.isdisjoint(document):
             self._tool_use = self._tool_use or ToolUse()

@@ -1,6 +1,7 @@
 """Find out whether a request has input whose tokens it does not show, such as a document or a cache.
 
-Only known forms of text count as shown, so a new kind of attachment is treated with caution.
+Within a prompt, only known forms of text count as shown, so a new kind of attachment is treated with
+caution. Outside it, only known references add input, because every server has options of its own.
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from raftalloc.integrations.llm.estimate import DATA_URL, UPLOAD_BYTES, uncounted_tokens
-from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, as_text
+from raftalloc.integrations.llm.attachments import Attachment, image_tokens_max, measure_attachment
+from raftalloc.integrations.llm.estimate import ATTACHMENT_TOKENS, UPLOAD_BYTES, uncounted_tokens
+from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
 
 
 def _names(text: str) -> frozenset[str]:
@@ -19,28 +21,20 @@ def _names(text: str) -> frozenset[str]:
 
 
 _REFERENCES: Final = _names("""
-    audio_url cached_content container conversation file file_id file_url image image_url url video_url
+    agent attachments audio_url cached_content container continuation_token conversation data_sources
+    document environment file file_id file_ids file_url files image image_url images mcp_servers plugins
+    prompt_variables search_parameters thread url video_url
 """)
 _PROMPTS: Final = _names(
-    "content contents input instructions messages prefill prompt requests system system_instruction texts"
+    "content contents input inputs instructions messages prefill prompt requests system system_instruction texts"
 )
-_SETTINGS: Final = _names("""
-    additional_model_request_fields additional_model_response_field_paths anthropic_beta audio
-    billing_policy cache_control chat_template_kwargs context_management diagnostics embedding_types
-    function_call functions generation_config guardrail_config guided_choice guided_json include
-    inference_config labels logit_bias metadata modalities model_armor_config models moderation
-    output_config output_format performance_config prediction prompt_cache_options provider reasoning
-    request_metadata response_format safety_settings service_tier stop stop_sequences stop_token_ids
-    stream_options structured_outputs text thinking tool_choice tool_config tools transforms usage
-""")
-"""The other lists and objects in a request that add no input. See `hosted_tools` for tools."""
 
 _TEXT_TYPES: Final = _names("""
     apply_patch_call apply_patch_call_output compaction content custom_tool_call
     custom_tool_call_output function_call function_call_output input_text local_shell_call
     local_shell_call_output message output_text reasoning_text redacted_thinking refusal search_result
     server_tool_use shell_call text thinking tool_reference tool_result tool_search_call
-    tool_search_output tool_use
+    tool_search_output tool_use computer_call model_output system_input thought user_input
 """)
 _STRUCTURED_TYPES: Final = _names(
     "additional_tools shell_call_output tool_addition tool_removal tool_search_tool_result"
@@ -54,79 +48,63 @@ _TEXT_FIELDS: Final = _names("""
     task_type text thinking_blocks thought thought_signature title tool_calls tool_use tool_use_id
 """)
 
-_BYTES_FIELDS: Final = _names("bytes data file_data")
-_LABEL_FIELDS: Final = _names("media_type mime_type type")
-_RECORDING_BYTES_PER_TOKEN: Final = 40
-"""Gemini's 32 tokens a second, for audio of 8 kbit/s in base64."""
-
 
 class Unseen(NamedTuple):
     """The input of a request that its estimate may miss, other than a previous response.
 
     Attributes:
-        is_unknown: Whether it has attachments or stored input.
-        attached: The most tokens that those can add, leaving out images.
+        is_unknown: Whether it has stored input, or attachments other than images.
+        attached: The most tokens that those can add.
         encoded: The tokens of text that looks like media, such as encrypted reasoning.
+        images: The most tokens that its images can add to the estimate.
+        likely: The tokens that the other attachments probably add to it, if their content tells.
     """
 
     is_unknown: bool = False
     attached: int = 0
     encoded: int = 0
+    images: int = 0
+    likely: int | None = None
 
 
-def find_unseen_input(body: JsonObject) -> Unseen:
+def find_unseen_input(body: JsonObject, model: str) -> Unseen:
     attached = []
     encoded = 0
     pending: list[object] = []
-    for field, value in body.items():
-        if not value or field in _SETTINGS:
+    # Gemini's OpenAI-compatible API takes a cache here.
+    extensions = as_object(as_object(body.get("extra_body")).get("google"))
+    for field, value in (*body.items(), *extensions.items()):
+        if not value:
             continue
         if field == UPLOAD_BYTES:  # The estimate has its size.
-            attached.append(0)
+            attached.append(Attachment(most=0))
         elif field == "prompt" and isinstance(value, dict):  # a stored template
-            attached.append(COUNT_MAX)
+            attached.append(Attachment())
         elif field in _PROMPTS:
             pending.append(value)
             encoded += uncounted_tokens(value, field)
-        elif field in _REFERENCES or isinstance(value, list | dict):
-            attached.append(_most_tokens({field: value}))
+        elif field in _REFERENCES:
+            attached.append(measure_attachment({field: value}))
     while pending:
         value = pending.pop()
         if isinstance(value, dict):
             if (nested := _nested_parts(value)) is None:
-                attached.append(_most_tokens(value))
+                attached.append(measure_attachment(value))
                 encoded -= uncounted_tokens(value)
             else:
                 pending += nested
         elif isinstance(value, list) and value and not isinstance(value[0], int):  # not token IDs
             pending += value
-    return Unseen(bool(attached), sum(attached), max(encoded, 0))
+    return _total(attached, max(encoded, 0), model)
 
 
-def _most_tokens(part: JsonObject) -> int:
-    """Bound an attachment's tokens by the bytes that it carries. An image's estimate is close enough."""
-    labels = list(part)
-    size = 0
-    pending = list(part.items())
-    while pending:
-        field, value = pending.pop()
-        if isinstance(value, dict):
-            pending += value.items()
-        elif not isinstance(value, str):
-            continue
-        elif field in _LABEL_FIELDS:
-            labels.append(value)
-        elif prefix := DATA_URL.match(value):
-            labels.append(prefix[0])
-            size += len(value)
-        elif field in _BYTES_FIELDS:
-            size += len(value)
-    kind = " ".join(labels)
-    if "audio" in kind or "video" in kind:
-        size = -(-size // _RECORDING_BYTES_PER_TOKEN)
-    elif ("image" in kind or "screenshot" in kind) and "application/" not in kind:
-        return 0
-    return size or COUNT_MAX
+def _total(attached: list[Attachment], encoded: int, model: str) -> Unseen:
+    files = [each for each in attached if not each.is_image]
+    images = (len(attached) - len(files)) * image_tokens_max(model)
+    # The estimate already has `ATTACHMENT_TOKENS` for each.
+    sizes = [max(0, each.likely - ATTACHMENT_TOKENS) for each in files if each.likely]
+    most = sum(each.most for each in files)
+    return Unseen(bool(files), most, encoded, images, sum(sizes) if sizes else None)
 
 
 def _nested_parts(part: JsonObject) -> list[object] | None:
@@ -148,6 +126,8 @@ def _nested_parts(part: JsonObject) -> list[object] | None:
         return [part["source"]] if isinstance(part.get("source"), dict) else None
     if kind == "reasoning":  # Without these, the provider restores it from its ID.
         return [] if part.get("encrypted_content") or part.get("content") else None
+    if kind == "function_result":  # Anything but a list of typed parts is the caller's own JSON.
+        return [each for each in as_list(part.get("result")) if "type" in as_object(each)]
     if kind in _STRUCTURED_TYPES:
         return []
     return [part.get("content"), part.get("output")] if kind in _TEXT_TYPES else None

@@ -17,7 +17,7 @@ from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, a
 _FIELDS: Final = {
     "input": ("prompt_tokens", "input_tokens"),
     "output": ("completion_tokens", "output_tokens"),
-    "total": ("total_tokens",),
+    "total": ("total_tokens", "totalTokens"),
     "cache_read": ("cached_tokens", "cache_read_input_tokens", "prompt_cache_hit_tokens"),
     "cache_write": ("cache_write_tokens", "cache_creation_input_tokens", "cache_creation_tokens"),
     "cache_write_1h": ("ephemeral_1h_input_tokens",),  # part of `cache_write`
@@ -111,6 +111,10 @@ class ReportedUsage:
             output = 0
         if prompt is None and total and output is not None and total > output:
             prompt = max(total - output - read - written, 0)
+        elif prompt is None and total and output is None:  # Only the split is estimated.
+            prompt = max(min(fallback.input, total), total - fallback.output)
+            prompt = max(prompt - read - written, 0)
+            is_exact = False
         elif prompt is None:
             prompt = max(fallback.input - read - written, 0)
             is_exact = False

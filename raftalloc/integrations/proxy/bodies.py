@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.llm import endpoints
-from raftalloc.integrations.llm.estimate import CHOICE_COUNTS, OUTPUT_LIMITS, UPLOAD_BYTES
+from raftalloc.integrations.llm.estimate import (
+    CHOICE_COUNTS,
+    NO_OUTPUT_LIMIT,
+    OUTPUT_LIMITS,
+    UPLOAD_BYTES,
+)
 from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, as_object, parse_object
 from raftalloc.integrations.proxy.upstreams import Purpose, Route
 
@@ -112,8 +117,8 @@ def _check_field(name: str, value: Any) -> Any:
     """Reject a spelling or a value that a lenient provider could read differently from the meter."""
     if name not in _METERED_FIELDS:
         raise InvalidRequest(name, "is not in lowercase", f"write {name.casefold()}")
-    if value is None:
-        return None
+    if value is None or (name in OUTPUT_LIMITS and value == NO_OUTPUT_LIMIT):
+        return value
     if name in _COUNTS:
         if type(value) not in (int, float) or not 0 <= value <= COUNT_MAX or value % 1:
             raise InvalidRequest(name, "is not a count", f"use a whole number up to {COUNT_MAX:,}")

@@ -30,6 +30,7 @@ _HOP_BY_HOP: Final = {
 _SENT_TO_LLM: Final = (
     "anthropic-beta", "anthropic-version", "content-type", "http-referer", "openai-beta", "accept",
     "traceparent", "tracestate", "user-agent", "x-client-request-id", "x-stainless-", "x-title",
+    "api-revision",
 )  # fmt: skip
 _NOT_SENT: Final = {
     *_HOP_BY_HOP, *_KEY_HEADERS, *_OWN, "accept-encoding", "content-length", "cookie", "expect",

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
+from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.proxy.errors import ProxyError
 
 if TYPE_CHECKING:
@@ -17,26 +18,6 @@ if TYPE_CHECKING:
     from yarl import URL
 
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
-# A suffix alone would also match stored data, such as /v1/threads/ID/messages.
-_BASE: Final = (
-    r"(/(v\d\w*|api|beta|openai|anthropic|inference|compatible-mode))*(/deployments/[\w.-]+)?"
-)
-_GOOGLE_MODEL: Final = r"(/publishers/google)?/models/[\w.@-]+"
-# An ARN may name a model, but not stored data such as a prompt.
-_BEDROCK_ARN: Final = (
-    r"arn:aws[a-z-]*:bedrock:[a-z0-9-]*:\d*:((application-)?inference-profile|(default-)?prompt-router"
-    r"|(foundation|imported|provisioned)-model|custom-model-deployment|custom-model/[\w.:-]+)/"
-)
-_MODEL_CALL: Final = re.compile(
-    rf"POST {_BASE}/((chat/)?completions|responses(/compact)?|messages|embeddings)"
-    rf"|POST {_BASE}{_GOOGLE_MODEL}:(generateContent|streamGenerateContent|embedContent|batchEmbedContents)"
-    rf"|POST /model/({_BEDROCK_ARN})?[\w.:-]+/converse(-stream)?"
-)
-_FREE_CALL: Final = re.compile(
-    rf"POST {_BASE}/(messages/count_tokens|responses/input_tokens|tokenize)"
-    rf"|POST {_BASE}{_GOOGLE_MODEL}:countTokens"
-    rf"|GET {_BASE}/models(/[\w.:@/-]+)?"
-)
 # Servers differ in how they resolve these, so the path could name something else upstream.
 _AMBIGUOUS: Final = re.compile(
     r"/\.\.?($|[/;?#])|^//|[\\\x00-\x1f\x7f]|%(2e|2f|5c|25)", re.IGNORECASE
@@ -125,15 +106,15 @@ def _purpose(upstream: Upstream, method: str, path: str) -> Purpose:
     call = f"{method} {path}"
     if not upstream.is_llm:
         return Purpose.REQUEST
-    if _MODEL_CALL.fullmatch(call):
+    if endpoints.is_standard_model_call(method, path):
         return Purpose.MODEL
-    if _FREE_CALL.fullmatch(call):
+    if endpoints.is_standard_free_call(method, path):
         return Purpose.FREE
     if any(fnmatchcase(path, pattern) for pattern in upstream.allowed):
         return Purpose.ALLOWED
     raise ProxyError(
         403,
         "PATH_NOT_ALLOWED",
-        f"{call:.200} does not generate, embed, count tokens or list models; the proxy's operator "
-        f"can add --allow {upstream.name}=PATH, or use --api if this is not an LLM API",
+        f"{call:.200} is not known to generate, embed, count tokens or list models; the proxy's "
+        f"operator can add --allow {upstream.name}=PATH, or use --api if this is not an LLM API",
     )

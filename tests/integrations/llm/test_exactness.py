@@ -1,5 +1,6 @@
 """A bill is exact only if every billed part was read and priced, whatever the response's size."""
 
+import base64
 import json
 import struct
 import tracemalloc
@@ -333,6 +334,12 @@ FILE = {"type": "input_file", "file_id": "file-1"}
 ENCODED = "A" * 8_000
 
 
+def pdf(pages):
+    """Return a document whose size is mostly a font."""
+    content = b"%PDF-1.4 /Type /Pages" + b" /Type /Page" * pages + bytes(300_000)
+    return {"type": "input_file", "file_data": base64.b64encode(content).decode()}
+
+
 def added_input(ended):
     """Return the input that a call was billed beyond its estimate."""
     return ended.permit.settle.call_args.kwargs["usage"].input - ended.call.plan.estimate.input
@@ -341,16 +348,18 @@ def added_input(ended):
 @pytest.mark.parametrize(
     ("part", "added"),
     [
-        (FILE, 200_000),
-        ({"type": "input_file", "file_data": ENCODED}, 8_000),
-        ({"type": "input_audio", "input_audio": {"data": ENCODED}}, 200),
+        (FILE, 0),
+        (pdf(1), 0),
+        (pdf(11), 16_000),
+        ({"inlineData": {"mimeType": "text/csv", "data": ENCODED * 10}}, 15_000 - 1_600),
+        ({"type": "input_audio", "input_audio": {"data": ENCODED * 200}}, 2_400 - 1_600),
         ({"type": "input_image", "image_url": f"data:image/png;base64,{ENCODED}"}, 0),
         ({"inlineData": {"mimeType": "image/png", "data": ENCODED}}, 0),
         ({"type": "reasoning", "encrypted_content": ENCODED}, 2_000),
         ({"type": "additional_tools", "tools": [{"type": "web_search"}]}, 0),
     ],
 )
-def test_unreported_input_is_billed_with_caution_within_its_size(attempt, part, added):
+def test_unreported_input_is_billed_at_its_likely_size(attempt, part, added):
     streamed = attempt(input=[part], stream=True)
     streamed.stream(CREATED, ANSWER, completed())
     assert added_input(streamed) == added
@@ -362,8 +371,9 @@ def test_unreported_input_is_billed_like_recent_calls_of_its_kind(attempt):
     attempt(meter=meter, input=[image]).json({"usage": USAGE})
     first = attempt(meter=meter, input=[FILE])
     first.bill()
-    assert added_input(first) == 200_000
-    attempt(meter=meter, input=[FILE]).json({"usage": USAGE | {"input_tokens": 30_000}})
+    assert added_input(first) == 0
+    for tokens in 2_000, 30_000, 190_000:
+        attempt(meter=meter, input=[FILE]).json({"usage": USAGE | {"input_tokens": tokens}})
     later = attempt(meter=meter, input=[FILE])
     assert later.bill() == estimate(listed(input_tokens=30_000))
 
@@ -374,12 +384,12 @@ def test_unreported_input_is_billed_like_recent_calls_of_its_kind(attempt):
         (httpx.ConnectError, 0, 0),
         (httpx.WriteTimeout, 5, 0),
         (httpx.RemoteProtocolError, 0, 1_600),
-        (httpx.RemoteProtocolError, 5, 201_600),
-        (httpx.ReadTimeout, 0, 201_600),
+        (httpx.RemoteProtocolError, 5, 16_000),
+        (httpx.ReadTimeout, 0, 16_000),
     ],
 )
 def test_an_attachment_is_billed_only_if_it_may_have_arrived(attempt, error, seconds, tokens):
-    failed = attempt(input=[FILE])
+    failed = attempt(input=[pdf(10)])
     failed.clock.monotonic.return_value += seconds
     failed.call.end(error("failed"))
     assert failed.permit.settle.call_args.kwargs["usage"].input == tokens
@@ -448,3 +458,49 @@ def test_a_finished_stream_without_usage_costs_its_hidden_reasoning(attempt, lim
     streamed = attempt(stream=True, max_output_tokens=limit)
     streamed.interrupt(CREATED, 20, ANSWER, {"type": "response.completed", "response": {}})
     assert billed_output(streamed) == output
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        {"usage": {"total_tokens": 63_500, "new_name": 60_000}},
+        {"usage": {"totalTokens": 63_500}},
+        {"usage": {"inputTokens": 60_000, "totalTokens": 63_500}},
+        {"usageMetadata": {"totalTokenCount": 63_500}},
+        {"usageMetadata": {"promptTokenCount": 60_000, "totalTokenCount": 63_500}},
+    ],
+)
+@pytest.mark.parametrize("limit", [None, 100, 100_000])
+def test_a_reported_total_is_billed_in_full(attempt, reply, limit):
+    ended = attempt(max_output_tokens=limit)
+    ended.json(reply)
+    usage = ended.permit.settle.call_args.kwargs["usage"]
+    assert usage.input + usage.output == 63_500
+
+
+INTERACTIONS = ("google", "/v1beta/interactions")
+FLASH = "gemini-3.5-flash"
+
+
+def test_a_large_interaction_is_billed_for_its_cache_and_searches(attempt):
+    usage = {
+        "total_input_tokens": 900,
+        "total_tool_use_tokens": 100,
+        "total_cached_tokens": 400,
+        "total_output_tokens": 50,
+        "grounding_tool_count": [{"type": "google_search", "count": 2}],
+    }
+    interaction = {"status": "completed", "steps": [BULK], "usage": usage}
+    tools = [{"type": each} for each in ("google_search", "code_execution", "function")]
+    bill = attempt(*INTERACTIONS, model=FLASH, tools=tools).stream(
+        {"event_type": "interaction.completed", "interaction": interaction}
+    )
+    counts = {"input_tokens": 1000, "cache_read_tokens": 400, "output_tokens": 50}
+    assert bill == exact(listed(FLASH, web_searches=2, **counts))
+
+
+def test_an_interrupted_interaction_is_billed_its_usage_so_far(attempt):
+    usage = {"total_input_tokens": 60_000, "total_thought_tokens": 500}
+    streamed = attempt(*INTERACTIONS, model=FLASH, stream=True)
+    bill = streamed.interrupt({"event_type": "step.stop", "usage": usage})
+    assert bill == estimate(listed(FLASH, input_tokens=60_000, output_tokens=500))

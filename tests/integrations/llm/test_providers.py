@@ -54,7 +54,10 @@ def test_a_provider_is_recognized_by_its_host_or_path(host, path, name):
     ("host", "path", "options", "admitted", "settled"),
     [
         ("api.openai.com", CHAT, {}, 5100, 5000),
-        ("gateway", CHAT, {}, 5100, 5000),
+        ("gateway", CHAT, {}, 5100, 107),
+        ("gateway", CHAT, {"count_max_tokens": True}, 5100, 5000),
+        ("api.groq.com", f"/openai{CHAT}", {}, 5100, 107),
+        ("team.openai.azure.com", f"/openai{CHAT}", {}, 5100, 5100),
         ("gateway", DEPLOYMENT, {}, 5100, 5100),
         ("api.anthropic.com", "/v1/messages", {}, 101, 77),
         ("api.anthropic.com", "/v1/messages", {"model": "claude-3-5-haiku"}, 101, 107),

@@ -48,6 +48,11 @@ def converse(*content, **fields):
     return "aws", "/model/us.amazon.nova-pro-v1:0/converse", body | fields
 
 
+def interaction(*steps, **fields):
+    body = {"model": "gemini-3.5-flash", "input": list(steps)}
+    return "google", "/v1beta/interactions", body | fields
+
+
 def document(kind, **source):
     return {"type": "document", "source": {"type": kind, **source}}
 
@@ -59,7 +64,6 @@ UNSEEN = {
     "Anthropic URL": claude(document("url", url=URL)),
     "Anthropic data": claude(document("base64", data=DATA)),
     "Anthropic file": claude(document("file", file_id="file_1")),
-    "Anthropic image": claude({"type": "image", "source": {"type": "url", "url": URL}}),
     "Anthropic tool result": claude({"type": "tool_result", "content": [document("url", url=URL)]}),
     "Anthropic fetch": claude(tools=[{"type": "web_fetch_20250910", "name": "web_fetch"}]),
     "Anthropic MCP": claude(mcp_servers=[{"type": "url", "url": URL}]),
@@ -85,6 +89,7 @@ UNSEEN = {
     "Gemini cached_content": gemini(cached_content="cachedContents/1"),
     "Gemini tool result": gemini({"function_response": {"name": "f", "parts": [INLINE]}}),
     "Gemini URL context": gemini(tools=[{"url_context": {}}]),
+    "Interactions document": interaction({"type": "document", "uri": URL}),
     "Converse S3": converse({"document": S3}),
     "Converse video": converse({"video": {"format": "mp4", "source": {"bytes": DATA}}}),
     "Converse tool result": converse({"toolResult": {"content": [{"document": S3}]}}),
@@ -122,6 +127,13 @@ SHOWN = {
         {"toolResult": {"toolUseId": "1", "content": [{"json": {"image": URL}}]}},
         toolConfig={"tools": [{"toolSpec": {"name": "f"}}]},
     ),
+    "Interactions": interaction(
+        {"type": "user_input", "content": [{"type": "text", "text": "Hi"}]},
+        {"type": "thought", "signature": DATA},
+        {"type": "function_result", "result": {"image": URL}},
+        {"type": "function_result", "result": [{"city": "Paris"}]},
+    ),
+    "unknown options": chat(samplers=["top_k"], lora=[{"id": 0}], json_schema=SCHEMA),
     "token IDs": ("openai", "/v1/embeddings", {"model": "m", "input": [[1, 2], [3]]}),
 }
 
@@ -168,6 +180,27 @@ def usage_range(request):
         plan(request), lambda: CallPricing(list_provider=request[0])
     )
     return quote.acquire_arguments()["usage"]
+
+
+PICTURE = {"type": "image_url", "image_url": {"url": URL}}
+PNG = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "iVBO"}}
+
+
+@pytest.mark.parametrize(
+    ("request_", "tokens"),
+    [
+        (claude(PNG, {"type": "tool_result", "content": [PNG]}), 2 * 4_784),
+        (chat(PICTURE), 12_000),
+        (chat(PICTURE, model="gpt-4o-mini"), 48_169),
+        (chat(*[PICTURE] * 100), 200_000),
+        (gemini({"fileData": {"mimeType": "image/png", "fileUri": URL}}), 2_240),
+        (interaction({"type": "image", "uri": URL}), 2_240),
+        (converse({"image": {"format": "png", "source": {"bytes": "iVBO"}}}), 36_000),
+    ],
+)
+def test_an_image_is_held_at_its_models_maximum(request_, tokens):
+    held, least, _ = usage_range(request_)
+    assert held.input - least.input == tokens
 
 
 LONG = "A" * 400_000
@@ -336,11 +369,18 @@ def test_a_fan_out_of_images_from_a_cheap_model_overshoots_by_at_most_three_call
 
 
 @pytest.mark.slow
-def test_a_fan_out_that_reports_no_usage_overshoots_by_at_most_three_calls(budget):
+def test_a_fan_out_that_reports_no_usage_is_billed_like_the_call_that_did(budget):
     files = budget(UNSEEN["chat file"])
-    replies = asyncio.run(files.send(reporting({}), CALLS))
+    replies = asyncio.run(files.send(reporting(usage(TOKENS), {}), 1, CALLS))
     assert -1 < overshoot(files, replies) <= 3
     assert files.spent() < 2
+
+
+@pytest.mark.slow
+def test_a_fan_out_that_continues_an_interaction_overshoots_by_at_most_three_calls(budget):
+    team = budget(interaction("Go on", previous_interaction_id="v1_1"))
+    reply = {"usage": {"total_input_tokens": 60_000, "total_output_tokens": 3_500}}
+    assert -1 < overshoot(team, asyncio.run(team.send(reporting(reply), CALLS))) <= 3
 
 
 @pytest.mark.slow
@@ -380,14 +420,19 @@ def test_the_guides_minimum_budget_admits_a_coding_agent(budget, manager, reques
 
 
 @pytest.mark.slow
-def test_text_calls_all_run_at_once(budget):
+@pytest.mark.parametrize(
+    ("request_", "dollars"), [(SHOWN["chat"], 1), (claude(PNG), 5)], ids=["text", "images"]
+)
+def test_small_calls_all_run_at_once(budget, manager, request_, dollars):
+    team = budget(request_)
+    manager.set_quota(team.name, {}, budgets={"cost": f"{dollars}/30d"})
     barrier = asyncio.Barrier(CALLS)
 
     async def answer(_):
         await asyncio.wait_for(barrier.wait(), WAIT_TIMEOUT_S)
         return httpx.Response(200, json=usage(100))
 
-    replies = asyncio.run(budget(SHOWN["chat"]).send(answer, CALLS))
+    replies = asyncio.run(team.send(answer, CALLS))
     assert {each.status_code for each in replies} == {200}
 
 

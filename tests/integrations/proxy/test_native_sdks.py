@@ -1,5 +1,6 @@
 """boto3 and google-genai, set up as the guide says, through the proxy to the mock provider."""
 
+import base64
 import contextlib
 import json
 import os
@@ -10,10 +11,12 @@ from pathlib import Path
 import boto3
 import botocore.config
 import botocore.exceptions
+import httpx
 import pytest
 from google import genai
 
 from raftalloc.errors import Overloaded, RateLimited
+from raftalloc.integrations.llm import rate_limited
 from raftalloc.integrations.proxy.accounts import Account
 from raftalloc.security.https import HttpsCertificate
 from tests.integrations.llm.support import NO_ROOTS
@@ -115,7 +118,7 @@ def bedrock(request, team, manager, provider, tls, monkeypatch):
 
 
 @pytest.fixture
-def gemini(team, manager, provider):
+def gemini(request, team, manager, provider):
     use_list_prices(team, manager, "google")
     provider.script = lambda: json_reply(GENERATED)
     options = {
@@ -124,8 +127,14 @@ def gemini(team, manager, provider):
         "client_args": {"verify": NO_ROOTS},
         "async_client_args": {"verify": NO_ROOTS, "ssl": NO_ROOTS},
     }
-    with genai.Client(api_key=team.token.secret, http_options=options) as client:
-        yield client.models
+    key = team.token.secret
+    with httpx.Client(verify=NO_ROOTS) as http:
+        if getattr(request, "param", "") == "wrapper":
+            limiter = manager.rate_limiter(team.name, agent_type=team.name)
+            options |= {"base_url": provider.url, "httpx_client": rate_limited(http, limiter)}
+            key = provider.key
+        with genai.Client(api_key=key, http_options=options) as client:
+            yield client
 
 
 def test_boto3_is_billed_for_a_model_id_an_arn_and_a_stream(bedrock, team, manager, provider):
@@ -176,15 +185,15 @@ def test_boto3_retries_a_stall(bedrock, monkeypatch):
 
 
 def test_google_genai_is_billed_for_a_call_and_a_stream(gemini, team, provider):
-    assert gemini.generate_content(**FLASH).text == "Hello"
+    assert gemini.models.generate_content(**FLASH).text == "Hello"
     provider.script = lambda: stream_reply([{"candidates": [CANDIDATE]}, GENERATED])
-    assert [each.text for each in gemini.generate_content_stream(**FLASH)] == ["Hello"] * 2
+    assert [each.text for each in gemini.models.generate_content_stream(**FLASH)] == ["Hello"] * 2
     team.expect_cost(2 * FLASH_COST)
 
 
 def test_google_genai_shows_a_spent_budget_and_does_not_retry(gemini, team, manager):
     manager.adjust_spending(team.name, "cost", 1, reason="spent")
-    for call in gemini.generate_content, gemini.generate_content_stream:
+    for call in gemini.models.generate_content, gemini.models.generate_content_stream:
         with pytest.raises(genai.errors.ClientError) as caught:
             list(call(**FLASH))
         assert caught.value.status == "FAILED_PRECONDITION"
@@ -194,4 +203,47 @@ def test_google_genai_shows_a_spent_budget_and_does_not_retry(gemini, team, mana
 
 def test_google_genai_retries_a_stall(gemini, monkeypatch):
     fail_once(monkeypatch, STALLS)
-    assert gemini.generate_content(**FLASH).text == "Hello"
+    assert gemini.models.generate_content(**FLASH).text == "Hello"
+
+
+def test_boto3_is_billed_for_invoking_a_model(bedrock, team, provider):
+    call = {"modelId": NOVA, "body": json.dumps({"messages": MESSAGES})}
+    assert json.load(bedrock.invoke_model(**call)["body"]) == CONVERSED
+    last = {"amazon-bedrock-invocationMetrics": {"inputTokenCount": 4000, "outputTokenCount": 900}}
+    chunks = [json.dumps(each).encode() for each in ({"generation": "Hello"}, last)]
+    frames = [aws_frame("chunk", {"bytes": base64.b64encode(each).decode()}) for each in chunks]
+    provider.script = lambda: Reply(
+        200, frames, {"content-type": "application/vnd.amazon.eventstream"}
+    )
+    events = bedrock.invoke_model_with_response_stream(**call)["body"]
+    assert [each["chunk"]["bytes"] for each in events] == chunks
+    team.expect_cost(2 * NOVA_COST)
+
+
+@pytest.mark.parametrize("gemini", ["proxy", "wrapper"], indirect=True)
+def test_google_genais_quickstart_is_billed_until_the_budget_is_spent(
+    gemini, team, manager, provider
+):
+    call = {"model": FLASH["model"], "input": "Hi"}
+    text = {"type": "text", "text": "Hello"}
+    usage = {"total_input_tokens": 4000, "total_output_tokens": 600, "total_thought_tokens": 300}
+    done = {"id": "v1_1", "status": "completed", "usage": usage | {"total_tokens": 4900}}
+    provider.script = lambda: json_reply(
+        done | {"steps": [{"type": "model_output", "content": [text]}]}
+    )
+    assert gemini.interactions.create(**call).output_text == "Hello"
+    events = [
+        {
+            "event_type": "interaction.created",
+            "interaction": {"id": "v1_1", "status": "in_progress"},
+        },
+        {"event_type": "step.delta", "index": 0, "delta": text},
+        {"event_type": "interaction.completed", "interaction": done},
+    ]
+    provider.script = lambda: stream_reply([*events, "[DONE]"])
+    stream = gemini.interactions.create(**call, previous_interaction_id="v1_1", stream=True)
+    assert [each.event_type for each in stream] == [each["event_type"] for each in events]
+    team.expect_cost(2 * FLASH_COST)
+    manager.adjust_spending(team.name, "cost", 1, reason="spent")
+    with pytest.raises(Exception, match="BUDGET_EXCEEDED"):
+        gemini.interactions.create(model="gemini-3.5-flash", input="Hi")

@@ -58,6 +58,15 @@ def test_one_models_429_pauses_only_that_model(team, manager, provider, path, er
             {"usage": {"inputTokens": 150, "outputTokens": 50}},
             400,
         ),
+        *(
+            (
+                "/v1/chat/completions",
+                PROMPT | {"max_tokens": limit},
+                {"usage": {"prompt_tokens": 20, "completion_tokens": 50}},
+                70,
+            )
+            for limit in (8_192, -1)
+        ),
     ],
 )
 def test_an_unused_output_limit_does_not_drain_the_token_rate(
