@@ -335,15 +335,19 @@ def tenants() -> Json:
         ),
     ]
     line = "month, team, quota, provider, model"
-    cost = state("billed_cost_total", line, QUOTA, PROVIDER)
+    estimated = state("billed_estimated_cost", line, QUOTA, PROVIDER)
+    cost = f"{state('billed_cost_total', line, QUOTA, PROVIDER)} + {estimated}"
     tokens = state(
         "billed_usage_total", f"{line}, dimension", QUOTA, PROVIDER, 'dimension!="requests"'
     )
     bills = [
         Panel(
             "API cost by team",
-            "Each month's cost so far, without estimates, in the price list's currency.",
-            {"{{team}} {{month}}": f"sum by (month, team) ({cost})"},
+            "Each month's cost so far in the price list's currency, and the part of it that is estimated.",
+            {
+                "{{team}} {{month}}": f"sum by (month, team) ({cost})",
+                "{{team}} {{month}}, of which estimated": f"sum by (month, team) ({estimated})",
+            },
         ),
         Panel(
             "API cost by model",
@@ -403,13 +407,8 @@ def tenants() -> Json:
             ),
             Panel(
                 "Rate in effect",
-                "Fraction of the configured rate. It falls after a 429, and is 0 while the breaker is open.",
-                {
-                    "{{provider}}": once(
-                        "provider",
-                        f"{metric('rate_limit_ratio', PROVIDER)} * (1 - {metric('rate_limit_breaker_open')})",
-                    )
-                },
+                "The fraction that 429s have left to the slowest model. It is 0 while one is stopped for all teams.",
+                {"{{provider}}": state("rate_limit_lowest_ratio", "provider", PROVIDER)},
                 "percentunit",
             ),
         ],
@@ -684,7 +683,9 @@ def proxy() -> Json:
         }
         return Panel(title, description, queries, "s", empty="No calls")
 
-    failures = responses("upstream", 'status=~"5.."')
+    server_errors = rate("proxy_responses_total", upstream, 'status=~"5.."')
+    refusals = rate("proxy_responses_total", upstream, 'status=~"4.."', 'status!="499"', 'code=""')
+    failures = f"sum by (upstream) ({server_errors} or {refusals})"
     calls = [
         Panel(
             "Responses",
@@ -697,7 +698,7 @@ def proxy() -> Json:
         ),
         Panel(
             "Failures",
-            "The share of calls that end with a 5xx status.",
+            "The share of calls that end with a 5xx status, or that the provider refuses with any other.",
             {"{{upstream}}": f"{failures} / {responses('upstream')}"},
             "percentunit",
             empty="No calls",

@@ -18,6 +18,9 @@ inhibit_rules:
   - source_matchers: [alertname="RaftallocProviderKeyRejected"]
     target_matchers: [alertname="RaftallocProxyErrors"]
     equal: [job, upstream]
+  - source_matchers: [alertname="RaftallocProxyErrors"]
+    target_matchers: [alertname="RaftallocUpstreamRefusing"]
+    equal: [job, upstream]
 
 receivers:
   - name: operators

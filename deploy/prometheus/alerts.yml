@@ -400,6 +400,19 @@ groups:
           summary: A billing error blocks calls to {{ $labels.provider }}.
           runbook: docs/guides/runbook.md#raftallocproviderblocked
 
+      - alert: RaftallocProviderRefusing
+        expr: |
+          max by (job, provider) (
+            (increase(raftalloc_rate_limit_refused_total[5m]) > 2)
+            / ignoring (dimension) increase(raftalloc_rate_limit_charged_total{dimension="requests"}[5m])
+            and on (job, instance) raftalloc_ready == 1
+          ) > 0.9
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Provider {{ $labels.provider }} answers nearly every call with 429.
+          runbook: docs/guides/runbook.md#raftallocproviderrefusing
+
   - name: raftalloc-proxy
     rules:
       # increase() misses the calls that failed before a proxy's first scrape.
@@ -425,6 +438,18 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.upstream }} fail."
           runbook: docs/guides/runbook.md#raftallocproxyerrors
+
+      # A response without a code is the provider's own, unless the caller left first.
+      - alert: RaftallocUpstreamRefusing
+        expr: |
+          (sum by (job, upstream) (increase(raftalloc_proxy_responses_total{code="",status!~"[23]..|499"}[5m])) > 2)
+          / sum by (job, upstream) (increase(raftalloc_proxy_responses_total{code="",status!="499"}[5m]))
+          > 0.9
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Upstream {{ $labels.upstream }} answers nearly every call with an error.
+          runbook: docs/guides/runbook.md#raftallocupstreamrefusing
 
       - alert: RaftallocProxyDown
         expr: up == 0 and on (job, instance) present_over_time(raftalloc_proxy_buffered_bytes[1d])

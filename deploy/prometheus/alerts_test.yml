@@ -652,6 +652,53 @@ tests:
               summary: 25% of the calls to openai fail.
               runbook: docs/guides/runbook.md#raftallocproxyerrors
 
+  - name: RaftallocProviderRefusing
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x30}
+      - {series: 'raftalloc_rate_limit_refused_total{job="raftalloc-a",instance="n1",provider="google"}', values: 0+6x30}
+      - {series: 'raftalloc_rate_limit_charged_total{job="raftalloc-a",instance="n1",provider="google",dimension="requests"}', values: 0+6x30}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x30}
+      - {series: 'raftalloc_rate_limit_refused_total{job="raftalloc-b",instance="n1",provider="google"}', values: 0+5x30}
+      - {series: 'raftalloc_rate_limit_charged_total{job="raftalloc-b",instance="n1",provider="google",dimension="requests"}', values: 0+6x30}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x30}
+      - {series: 'raftalloc_rate_limit_refused_total{job="raftalloc-b",instance="n2",provider="google"}', values: 0+6x30}
+      - {series: 'raftalloc_rate_limit_charged_total{job="raftalloc-b",instance="n2",provider="google",dimension="requests"}', values: 0+6x30}
+    alert_rule_test:
+      - {alertname: RaftallocProviderRefusing, eval_time: 5m, exp_alerts: []}
+      - alertname: RaftallocProviderRefusing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, provider: google}
+            exp_annotations:
+              summary: Provider google answers nearly every call with 429.
+              runbook: docs/guides/runbook.md#raftallocproviderrefusing
+
+  - name: RaftallocUpstreamRefusing
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="capped",status="429",code=""}', values: 0+1x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="capped",status="429",code="RATE_LIMITED"}', values: 0+50x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="denied",status="403",code=""}', values: 0+5x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="busy",status="429",code=""}', values: 0+5x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="busy",status="200",code=""}', values: 0+1x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="spent",status="400",code="BUDGET_EXCEEDED"}', values: 0+5x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="left",status="499",code=""}', values: 0+5x30}
+      - {series: 'raftalloc_proxy_responses_total{job="pods",instance="p1",upstream="typo",status="404",code=""}', values: 0+0x4 1+0x25}
+    alert_rule_test:
+      - {alertname: RaftallocUpstreamRefusing, eval_time: 5m, exp_alerts: []}
+      - alertname: RaftallocUpstreamRefusing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods, upstream: capped}
+            exp_annotations:
+              summary: Upstream capped answers nearly every call with an error.
+              runbook: docs/guides/runbook.md#raftallocupstreamrefusing
+          - exp_labels: {severity: critical, job: pods, upstream: denied}
+            exp_annotations:
+              summary: Upstream denied answers nearly every call with an error.
+              runbook: docs/guides/runbook.md#raftallocupstreamrefusing
+
   - name: RaftallocProxyDown
     interval: 1m
     input_series:

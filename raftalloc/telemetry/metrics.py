@@ -508,6 +508,11 @@ class Metrics:
             "provider",
             "reason",
         )
+        self._rate_refused = self._counter(
+            "raftalloc_rate_limit_refused",
+            "Calls that the provider answered with a temporary 429. Counted from rules version 6.",
+            "provider",
+        )
         self._invalid = self._counter(
             "raftalloc_invalid_requests", "Malformed requests rejected before reaching the log."
         )
@@ -700,6 +705,9 @@ class Metrics:
             series(self._rate_charged, event.name, dimension).inc(amount)
         if isinstance(event, RateDrawn) and event.reason:
             series(self._rate_throttled, event.name, event.reason).inc()
+        # Adding 0 creates the series, so that `increase()` sees the first 429.
+        if isinstance(event, RateDrawn) and (event.rate_limited or event.fresh):
+            series(self._rate_refused, event.name).inc(event.rate_limited)
 
     def _estimate_histogram(self, direction: str) -> Histogram:
         side = {"early": "before", "late": "after"}[direction]
@@ -767,9 +775,17 @@ class _Gauges(Collector):
             "Fraction of a provider's configured rate in effect, from 0 to 1. Below 1 after a provider-wide 429.",
             labels=["provider"],
         )
+        lowest = GaugeMetricFamily(
+            "raftalloc_rate_limit_lowest_ratio",
+            "The lowest fraction of its rate that 429s have left a provider or one of its models or accounts. "
+            "0 while a breaker or billing error stops the provider or a model for all teams.",
+            labels=["provider"],
+        )
         for provider in sample.rate_limits:
             adaptive.add_metric([provider.name], provider.percent / 100)
+            lowest.add_metric([provider.name], provider.lowest_percent / 100)
         yield adaptive
+        yield lowest
         for name, help_text, field in _KIND_GAUGES:
             family = GaugeMetricFamily(name, help_text, labels=["kind"])
             for usage in sample.kinds:

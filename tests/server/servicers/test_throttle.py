@@ -169,6 +169,7 @@ def test_metrics_count_use_and_throttling():
     text = metrics.render().decode()
     assert 'raftalloc_rate_limit_charged_total{dimension="requests",provider="llm"} 7.0' in text
     assert 'raftalloc_rate_limit_throttled_total{provider="llm",reason="PAUSED"} 1.0' in text
+    assert 'raftalloc_rate_limit_refused_total{provider="llm"} 1.0' in text
     assert [sample.percent for sample in sample_providers(cluster.state)] == [50]
 
 
