@@ -177,7 +177,8 @@ class LivenessProbe:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = loop.call_later(delay_s, self._check_stalled)
+        # For a shorter delay, uvloop returns a handle without `when`.
+        self._timer = loop.call_later(max(delay_s, 0.001), self._check_stalled)
 
     def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call or stream has stalled."""
