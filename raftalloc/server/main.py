@@ -43,6 +43,7 @@ from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.http import HttpServer
 from raftalloc.server.transport.wakeups import merge_grpc_wakeups
 from raftalloc.server.wiring.bootstrap import initial_commands
+from raftalloc.server.wiring.busy_restart import wait_for_leader
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
@@ -167,6 +168,7 @@ async def serve(
         asyncio.create_task(_free_memory(running, heap_growth, ports.clock)),
     ]
     try:
+        await wait_for_leader(running, ports.clock, stop)
         await _listen(config, replica, grpc_server, http_server)
         # Startup objects are long-lived, so exclude them from garbage collection.
         gc.freeze()

@@ -32,6 +32,7 @@ class ClosedPort:
         self._closed_at = self._next_dial_at = self._loop.time()
         self._dialing = asyncio.Lock()
         self._is_closed = True
+        self.has_refused = False
 
     async def is_still_closed(self) -> bool:
         """Dial if that is due, and return whether the latest dial was refused."""
@@ -39,6 +40,7 @@ class ClosedPort:
             now = self._loop.time()
             if self._is_closed and now >= self._next_dial_at:
                 self._is_closed = await self._is_refused()
+                self.has_refused |= self._is_closed
                 pause_s = min(PAUSE_S_MIN + PAUSE_FRACTION * (now - self._closed_at), PAUSE_S_MAX)
                 self._next_dial_at = now + pause_s * (0.5 + 0.5 * jitter())
         return self._is_closed

@@ -77,6 +77,10 @@ class Redialer:
         self._answered_at = now
         self._has_response = self._was_answered = True
 
+    def record_reopened_port(self, now: float) -> None:
+        """Note that the next connection is new. A silence then means that other clients are returning too."""
+        self._next_direct_dial_at = now + DIRECT_DIAL_PAUSE_S
+
     def record_refusal(self) -> None:
         """Note a call that the replica could not serve, or did not answer in time."""
         self._has_refusal = True

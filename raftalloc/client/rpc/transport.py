@@ -292,6 +292,8 @@ class GrpcTransport:
             raise Unavailable(f"{self.address}: connection refused")
         if self._closed and port is not None:
             raise Unavailable("not sent: the client is closed")
+        if port is not None and port.has_refused:
+            self._redialer.record_reopened_port(asyncio.get_running_loop().time())
         self._closed_port = None
 
     def _recover(self, channel: Channel, error: grpc.aio.AioRpcError) -> bool:

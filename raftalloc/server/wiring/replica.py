@@ -127,6 +127,14 @@ class RunningReplica:
         return tuple(self._leadership.addresses.values())
 
     @property
+    def sessions_count(self) -> int:
+        return len(self._engine.state.sessions.sessions)
+
+    @property
+    def knows_leader(self) -> bool:
+        return bool(self._consensus.leader_id)
+
+    @property
     def is_removed(self) -> bool:
         return self._consensus.is_removed
 

@@ -392,6 +392,26 @@ def test_lost_connection_is_not_redialled_by_grpc(serve, free_ports):
     serve(scenario)
 
 
+@pytest.mark.parametrize("was_stopped", [False, True])
+def test_restarted_replica_gets_no_second_connection(serve, free_ports, was_stopped):
+    async def scenario(served):
+        proxy, (port,) = BlackHole(None, served.port), free_ports(1)
+        address = f"127.0.0.1:{port}"
+        transport = GrpcTransport(address, token=served.token.secret, members=Members())
+        transport.expect_closed_port()
+        if was_stopped:
+            await transport.request_members()
+        await proxy.start(port)
+        served.stack.push_async_callback(proxy.close)
+        served.stack.push_async_callback(transport.close)
+        while not transport._channels.is_open():
+            await transport.request_members()
+            await asyncio.sleep(0.02)
+        assert transport._redialer._may_dial_directly(retry.loop_time()) != was_stopped
+
+    serve(scenario)
+
+
 def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch
 ):
