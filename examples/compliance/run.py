@@ -88,7 +88,11 @@ def main(directory):
     def raftalloc(*arguments):
         command = [sys.executable, "-m", "raftalloc.cli.main", *arguments]
         private = os.environ | {"XDG_CONFIG_HOME": str(directory)}  # Keep the cluster private.
-        subprocess.run(command, cwd=directory, env=private, check=True, stdout=subprocess.DEVNULL)
+        result = subprocess.run(
+            command, cwd=directory, env=private, capture_output=True, check=False
+        )
+        if result.returncode:
+            raise RuntimeError(result.stderr.decode())
 
     fleet, config = (
         Path(__file__).resolve().with_name("fleet.yaml"),
