@@ -133,7 +133,7 @@ groups:
           runbook: docs/guides/runbook.md#raftallocdiskslow
 
       - alert: RaftallocCertificateExpiresSoon
-        expr: raftalloc_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 7 * 86400
+        expr: raftalloc_certificate_expiry_timestamp_seconds - time() < 28 * 86400 >= 7 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -252,7 +252,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-a",instance="n1",certificate="ca"}', values: 1728600+0x60}
-      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="ca"}', values: 2678400+0x60}
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="ca"}', values: 2505600+0x60}
       - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="replica"}', values: 86400+0x60}
     alert_rule_test:
       - {alertname: RaftallocCertificateExpiresSoon, eval_time: 9m, exp_alerts: []}
