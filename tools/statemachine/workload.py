@@ -785,10 +785,15 @@ class Workload:
     def _call_burst(self) -> Iterator[c.Entry]:
         """Make a few limiters contend for their budgets and get 429s, under a limit that is too high."""
         loose = throttle.LimitSpec((throttle.Rate(throttle.REQUESTS, 1_000, 1_000, 1_000),))
+        quotas = self.apply_quotas()
+        quota = quotas.nodes[0]
+        tokens = replace(self._budget(), kind=f"tokens.{PROVIDER}", amount=2_000, at_zero=REFUSE)
+        quota = replace(quota, allowance=replace(quota.allowance, budgets=(tokens,)))
+        limit = throttle.SetRateLimit(PROVIDER, "", loose)
         yield self._entry(
-            [throttle.SetRateLimit(PROVIDER, "", loose), throttle.ResumeProvider(PROVIDER)]
+            [replace(quotas, nodes=(quota,)), limit, throttle.ResumeProvider(PROVIDER)]
         )
-        caller = self.caller()
+        caller = replace(self.caller(), agent_type=quota.name)
         for _ in range(8):
             self.now_ms += self.pick(0, 1, 300)
             need = ((throttle.REQUESTS, 1), ("tokens", self.pick(100, 900, 900)))

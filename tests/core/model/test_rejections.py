@@ -17,7 +17,7 @@ from raftalloc.core.model.commands import (
     Origin,
     ReturnBudget,
 )
-from raftalloc.core.model.costs import ReportUse
+from raftalloc.core.model.costs import ReportUse, SetPrices
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
@@ -86,6 +86,7 @@ def apply(*definitions: QuotaNode, **more: Any) -> commands.ApplyQuotas:
 
 
 CASES = {
+    "PRICES_CHANGED": (SetPrices((), (), "USD", digest="stale"), ("digest", "")),
     "QUOTA_CHANGED": (
         apply(QuotaNode("q", "root", version=7)),
         ("version", "q"),

@@ -58,13 +58,15 @@ class Team:
     def cost(self, by="team"):
         return self.manager.analyze_cost(by, quota=self.name)
 
-    def client(self, sdk, **caller):
+    def client(self, sdk, count_max_tokens=None, **caller):
         limiter = self.manager.rate_limiter(self.name, **{"agent_id": f"{self.name}_1"} | caller)
         client = sdk.Client(
             base_url=base_url(sdk, self.url),
             api_key="unused",
             timeout=WAIT_TIMEOUT_S,
-            http_client=rate_limited(sdk.DefaultHttpxClient(verify=NO_ROOTS), limiter),
+            http_client=rate_limited(
+                sdk.DefaultHttpxClient(verify=NO_ROOTS), limiter, count_max_tokens=count_max_tokens
+            ),
         )
         return self.stack.enter_context(client)
 

@@ -59,10 +59,10 @@ def test_running_calls_do_not_stop_the_refill(team, provider):
     assert provider.statuses == {200: 25}
 
 
-def test_openai_max_tokens_is_not_refunded(team, provider):
+def test_counted_max_tokens_is_not_refunded(team, provider):
     team.set_limit(tokens="90000/day", burst={"tokens": 45_000})
     provider.limits["tokens"] = Bucket(90_000 / 86_400, 50_000)
-    client = team.client(openai).with_options(timeout=httpx2.Timeout(WAIT_TIMEOUT_S))
+    client = team.client(openai, count_max_tokens=True)
     for _ in range(10):
         create(client, max_tokens=4400)
     assert "raftalloc RATE_LIMITED" in error_of(client, max_tokens=4400)

@@ -97,7 +97,7 @@ def test_a_call_reserves_its_estimate_and_settles_its_usage(sdk, drive, limiter,
         prepaid=True,
         timeout=42,
     )
-    assert settled(limiter, ["tokens", "estimated"]) == [(200 if sdk is openai else 8, False)]
+    assert settled(limiter, ["tokens", "estimated"]) == [(8, False)]
     assert settled(limiter) == [(3, 5, CallOutcome.SUCCESS)]
 
 

@@ -34,7 +34,7 @@ from tests.server.setup.support import apply_text, read_through_api
 
 DAY_MS = 86_400_000
 YEAR_2090_MS = 3_786_912_000_000
-NOT_SETTINGS = {"idempotency", "version", "deleted", "merge", "built_in", "strict"}
+NOT_SETTINGS = {"idempotency", "version", "digest", "deleted", "merge", "built_in", "strict"}
 CONVERTERS = {
     fleet_pb2.RegisterNodeRequest: requests.parse_register_node,
     reservations_pb2.ReserveRequest: reservations.parse_reserve,
