@@ -43,6 +43,7 @@ from raftalloc.core.preemption.capacity import CapacityTrial, Target, victims_of
 from raftalloc.core.preemption.eligibility import (
     Gangs,
     column,
+    grades,
     hourly_victim_counts,
     is_running,
     may_exceed_hourly_cap,
@@ -248,14 +249,38 @@ def _attempt(
                 allowances = {name: max(left, 0) for name, left in allowances.items()}
             selection_class = RolesSelection if target.demand.roles else Selection
             selection = selection_class(trial, policy, candidates, allowances)
-            placements = trial.finish() if selection.run() else None
-            victims = trial.remove(trial.victims)  # This restores `capacity`.
-            if placements is not None:
-                return Plan(target, placements, victims)
+            if plan := _select(target, trial, selection):
+                others = _substitutes_for_overdue(state, plan, candidates)
+                if not len(others):
+                    return plan
+                trial = Trial(state, target, members, capacity, gangs, policy)
+                selection = selection_class(trial, policy, others, allowances)
+                return _select(target, trial, selection) or plan
             reached_cap |= selection.reached_cap
         if not (reached_cap and may_lift_cap):
             break
     return None
+
+
+def _select(target: Target, trial: Trial, selection: Selection) -> Plan | None:
+    placements = trial.finish() if selection.run() else None
+    victims = trial.remove(trial.victims)  # This restores the capacity and the policy.
+    return None if placements is None else Plan(target, placements, victims)
+
+
+def _substitutes_for_overdue(state: State, plan: Plan, candidates: Column) -> Column:
+    """Return the other candidates of no higher grade, if a plan ends work that started while overdue.
+
+    Such work is young, so it looks cheapest. But capacity stood idle to start it, and would again.
+    """
+    runs = state.queue.overdue_use.runs if state.rules.open_ended_plans else ()
+    # A gang is listed by its first member, without which it can only shrink.
+    overdue = [state.allocations.row(first_id) for first_id in runs]
+    if not any(row in plan.victims for row in overdue):
+        return candidates[:0]
+    highest_grade = grades(state, np.array(list(plan.victims))).max()
+    others: Column = candidates[~np.isin(candidates, overdue)]
+    return others.compress(grades(state, others) <= highest_grade)
 
 
 def _allowances(state: State, rows: Column) -> dict[int, int]:
