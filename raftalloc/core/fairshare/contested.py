@@ -173,8 +173,11 @@ def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:
     work.spend(5 + len(quotas.names) // 200)
     # The quotas that hold everything form one chain.
     (rows,) = (quotas.used[:, kind] + quotas.held[:, kind] == total).nonzero()
-    deepest = max((_positions(state, row) for row in rows.tolist()), key=len)
-    return _holding_all(state, deepest, kind, total)
+    chain = tuple(rows.tolist())
+    known = state.caches.shares.chain_positions
+    if chain not in known:
+        known[chain] = max((_positions(state, row) for row in chain), key=len)
+    return _without_shared_group(state, known[chain], kind)
 
 
 def _holding_all(
@@ -182,10 +185,16 @@ def _holding_all(
 ) -> tuple[int, ...]:
     quotas = state.quotas
     users = tuple(each for each in positions if quotas.charged(max(each, ~each), kind) == total)
+    return _without_shared_group(state, users, kind)
+
+
+def _without_shared_group(state: State, users: tuple[int, ...], kind: int) -> tuple[int, ...]:
+    """Drop the position of a group's own work if its children hold some of the kind."""
+    quotas = state.quotas
     if users and users[0] < 0:
-        children = work.counted(quotas.child_rows[~users[0]], 1)
-        if any(quotas.charged(child, kind) for child in children):
-            return users[1:]
+        for child in work.counted(quotas.child_rows[~users[0]], 1):
+            if quotas.charged(child, kind):
+                return users[1:]
     return users
 
 

@@ -18,6 +18,8 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.placement import timeline
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.state.root import State
 
 
@@ -63,6 +65,34 @@ def free_once_released(state: State, row: int, at_ms: int) -> Column:
     _, free, _ = timeline.build_profile(state, row, np.array([at_ms]), ended=ended)
     kinds: Column = free[0]
     return kinds
+
+
+def blocks_provider(state: State, demand: Demand) -> bool:
+    """Return True if a provider kind certainly stays short until work without an end is released."""
+    if demand.roles:
+        return False  # Each role chooses its own providers.
+    return any(
+        all(
+            _stays_short(state, row, column, amount)
+            for row in usable_providers(state, demand, column)
+        )
+        for column, amount in demand.provider_parts
+    )
+
+
+def _stays_short(state: State, provider: int, column: int, amount: int) -> bool:
+    """Return whether a provider is too small for an amount, or lacks it and has no work with a known end."""
+    matrix = state.fleet.matrix
+    if matrix.capacity.item(provider, column) < amount:
+        return True
+    if matrix.free.item(provider, column) + matrix.held.item(provider, column) >= amount:
+        return False
+    rows = timeline.allocations_on(state, provider)
+    work.spend(5 + len(rows) // 20)
+    columns = state.allocations.table.columns
+    return not any(
+        columns[name][rows].any() for name in ("ends_ms", "preempt_ms", "reservation_id")
+    )
 
 
 def may_exist(state: State) -> bool:

@@ -145,7 +145,12 @@ def known_start(
     forecast: ReleaseForecast, pending: PendingRequest, extra_starts: EarlierStarts
 ) -> Start | None:
     """Find a request's earliest start that depends only on known end times."""
-    ahead = _plans_ahead(forecast.state, pending.queued, extra_starts)
+    state = forecast.state
+    # Every short grant asks this about every hold, so first try without a forecast of the fleet.
+    choices = start_choices(state, pending.queued)
+    if all(open_ended.blocks_provider(state, demand) for _, demand in choices):
+        return None
+    ahead = _plans_ahead(state, pending.queued, extra_starts)
     return _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
 
 

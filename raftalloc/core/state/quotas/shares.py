@@ -102,7 +102,8 @@ class ShareCache:
         uncontested_history: The past usage that `contested.refresh` last saw of the kinds without rivals.
         rivals: By kind name, two agent types of different top-level quotas. While both request the kind,
             it has no sole user.
-        has_contest_changed: Whether it has changed since the queue was last told.
+        chain_positions: By the rows of a quota and its ancestors, the competing quotas among them, leaf first.
+        has_contest_changed: Whether `sole_users` has changed since the queue was last told.
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
@@ -123,6 +124,7 @@ class ShareCache:
     sole_users: SoleUsers = field(default_factory=dict)
     uncontested_history: dict[int, int] = field(default_factory=dict)
     rivals: dict[str, tuple[str, str]] = field(default_factory=dict)
+    chain_positions: dict[tuple[int, ...], tuple[int, ...]] = field(default_factory=dict)
     is_contest_stale: bool = True
     has_contest_changed: bool = False
 
@@ -143,6 +145,7 @@ class ShareCache:
         self.nominal_ranks.clear()
         self.pools = None
         self.rivals.clear()
+        self.chain_positions.clear()
         self.is_contest_stale = True
 
     def invalidate(self, chain: Sequence[int]) -> None:
