@@ -132,10 +132,11 @@ async def _replay_tail(store: EventStore, replayer: Replayer, limit: int) -> boo
     """Replay blocks up to `limit`. Return False if a decision mismatch invalidated the state."""
     try:
         while page := await store.read(replayer.state.index + 1, PAGE_BLOCKS):
-            for index, data in page:
-                if index > limit:
-                    return True
-                replayer.apply_block(index, data)
+            with gc_paused():
+                for index, data in page:
+                    if index > limit:
+                        return True
+                    replayer.apply_block(index, data)
     except DecidedOtherwise as error:
         logger.warning("stored batch was decided differently by another version", index=error.index)
         return False
