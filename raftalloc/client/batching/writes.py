@@ -33,6 +33,7 @@ from raftalloc.client.batching.columns import (
 from raftalloc.client.rpc.receipts import Receipt, Sender
 from raftalloc.client.rpc.retry import check_timeout
 from raftalloc.client.rpc.status import UnknownMethod
+from raftalloc.client.rpc.timers import due_time
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -133,7 +134,7 @@ class WriteBatcher:
         if receipts:
             (call.receipt,) = receipts
         self._lanes[rank_write(request)].append(call)
-        if self._timer is None or deadline < self._timer.when():
+        if self._timer is None or deadline < due_time(self._timer):
             self._arm_timer(deadline)
         if not self._send_scheduled:
             self._send_soon()
@@ -274,7 +275,7 @@ class WriteBatcher:
 
     def _arm_timer(self, deadline: float) -> None:
         """Schedule a deadline check, unless an earlier one is pending."""
-        if self._timer is None or deadline < self._timer.when():
+        if self._timer is None or deadline < due_time(self._timer):
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_at(deadline, self._check_deadlines)

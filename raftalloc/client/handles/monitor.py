@@ -20,6 +20,7 @@ from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S
 from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
 from raftalloc.client.rpc.status import UnknownMethod
+from raftalloc.client.rpc.timers import due_time
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -125,7 +126,7 @@ class AllocationMonitor:
 
     def _review_in(self, seconds: float) -> None:
         due_at = max(loop_time() + seconds, self._next_call_at)
-        if self._timer is None or due_at < self._timer.when():
+        if self._timer is None or due_at < due_time(self._timer):
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_at(due_at, self._review)

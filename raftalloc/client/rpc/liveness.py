@@ -30,6 +30,7 @@ from google.protobuf.message import Message
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.local_health import is_late
 from raftalloc.client.rpc.status import DELAY
+from raftalloc.client.rpc.timers import due_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError
 from raftalloc.tracing.switch import leave_trace
 
@@ -173,12 +174,11 @@ class LivenessProbe:
 
     def _schedule_check(self, delay_s: float) -> None:
         loop = asyncio.get_running_loop()
-        if self._closed or (self._timer and self._timer.when() <= loop.time() + delay_s):
+        if self._closed or (self._timer and due_time(self._timer) <= loop.time() + delay_s):
             return
         if self._timer is not None:
             self._timer.cancel()
-        # For a shorter delay, uvloop returns a handle without `when`.
-        self._timer = loop.call_later(max(delay_s, 0.001), self._check_stalled)
+        self._timer = loop.call_later(delay_s, self._check_stalled)
 
     def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call or stream has stalled."""

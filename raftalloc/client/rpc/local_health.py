@@ -7,9 +7,11 @@ the extension of the SWIM failure detector.
 import asyncio
 from typing import Final
 
+from raftalloc.client.rpc.timers import due_time
+
 LATE_S: Final = 0.1
 
 
 def is_late(timer: asyncio.TimerHandle) -> bool:
     """Return whether a timer is firing so late that responses may be waiting to be read."""
-    return asyncio.get_running_loop().time() - timer.when() > LATE_S
+    return asyncio.get_running_loop().time() - due_time(timer) > LATE_S

@@ -25,6 +25,7 @@ from raftalloc.api.v1 import options_pb2
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse
 from raftalloc.client.rpc.pings import Pinger
 from raftalloc.client.rpc.status import DELAY, PING_AFTER
+from raftalloc.client.rpc.timers import due_time
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -187,7 +188,7 @@ class CallStream:
     def _write_within(self, seconds: float) -> None:
         if not seconds:
             self._wake.set()
-        elif self._linger is None or self._loop.time() + seconds < self._linger.when():
+        elif self._linger is None or self._loop.time() + seconds < due_time(self._linger):
             if self._linger is not None:
                 self._linger.cancel()
             self._linger = self._loop.call_later(seconds, self._wake.set)

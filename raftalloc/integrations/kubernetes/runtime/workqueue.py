@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftalloc.client.rpc.timers import due_time
 from raftalloc.errors import RaftallocError
 from raftalloc.runtime.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
@@ -86,7 +87,7 @@ class WorkQueue:
         """Add `key` later, unless it is reconciled first."""
         loop = asyncio.get_running_loop()
         timer = self._timers.get(key)
-        if timer is None or timer.when() > loop.time() + seconds:
+        if timer is None or due_time(timer) > loop.time() + seconds:
             self._cancel_timer(key)
             self._timers[key] = loop.call_later(seconds, self.add, key)
 
