@@ -184,6 +184,7 @@ SANDBOX = (
     },
 )
 NO_ACCOUNT = {"serviceAccountName": "mistyped"}
+NO_PEER = relative("podAffinity", "absent")
 FPGA = "example.com/fpga"
 COMPLETE = (["complete_jobs"], {})
 MIG = "nvidia.com/mig-1g.5gb"
@@ -361,10 +362,21 @@ SCENARIOS = {
     "no-claim-pod-full-quota": beside_broken(
         pod("b", 8, priority=5_000, **MOUNT), TWO, "limit_cpu"
     ),
+    "no-peer-full-quota": beside_broken(urgent_job(**NO_PEER), TWO, "limit_cpu"),
+    "no-peer-pod-full-quota": beside_broken(
+        pod("b", 8, priority=5_000, **NO_PEER), TWO, "limit_cpu"
+    ),
+    "no-scheduler-full-quota": beside_broken(
+        urgent_job(schedulerName="mistyped"), TWO, "limit_cpu"
+    ),
+    "late-peer": Scenario(
+        ONE,
+        [([queued_job("a", 1, **NO_PEER), "settle"], {}), ([pod("absent")], {"a": 1, "absent": 1})],
+    ),
     "behind-no-account": behind_broken(**NO_ACCOUNT),
     "behind-no-claim": behind_broken("limit_cpu", **MOUNT),
     "behind-no-scheduler": behind_broken(schedulerName="mistyped"),
-    "behind-no-peer": behind_broken(**relative("podAffinity", "absent")),
+    "behind-no-peer": behind_broken("limit_cpu", **NO_PEER),
     "zonal-volume-keeps-its-turn": Scenario(
         TWO,
         [
@@ -388,7 +400,9 @@ SCENARIOS = {
     "label-leaves-the-class-to-preempt": Scenario(
         ONE,
         [
-            ([queued_job("a", 1, 8, label="critical")], {"a": 1}),
+            ([pod("a", 8)], {"a": 1}),
+            ([queued_job("c", 1, 8, label="critical"), "settle"], {"a": 1}),
+            (["remove_a"], {"c": 1}),
             ([urgent_job(label="critical"), "settle"], {"b": 1}),
         ],
     ),

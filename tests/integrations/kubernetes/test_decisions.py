@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 import pytest
 
 from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH, PRIORITY_LOW, PRIORITY_MEDIUM, Allocation
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.caches.members import Members
@@ -19,6 +20,8 @@ from raftalloc.integrations.kubernetes.model.jobs import project_job
 from raftalloc.integrations.kubernetes.model.nodes import project_node
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
 from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
+from raftalloc.integrations.kubernetes.placement.demand import build_demand
+from raftalloc.integrations.kubernetes.placement.handover import Approval
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.scheduling import discovery, groups
@@ -26,12 +29,13 @@ from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.workloads import sampling
 from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 from raftalloc.integrations.kubernetes.writes import pod_actions
-from tests.integrations.kubernetes.manifests import MOUNT
+from tests.integrations.kubernetes.manifests import MOUNT, NO_PEER
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container, node_body
 
 BIND_SECONDS = 60
 SANDBOXED = {"runtimeClassName": "sandbox"}
+HAS_VICTIMS = ExplainResponse(blockers=[{"code": "PREEMPTION", "rule": "possible"}])
 OVERHEAD = {"overhead": {"cpu": "1"}}
 
 
@@ -52,7 +56,7 @@ class Controller:
             monkeypatch.setattr(pod_actions, name, getattr(self.actions, name))
         view = self.view = View(AsyncMock(), AsyncMock(), "test")
         view.pins_pods = False
-        view.client.allocator.explain.return_value = SimpleNamespace(blockers=[])
+        view.client.allocator.explain.return_value = ExplainResponse()
         view.restrictions.read = AsyncMock(return_value=SimpleNamespace(closed=self.closed))
         view.nodes.store("node", project_node(listed_node()))
         self.recorder, members = Mock(), Members(view, Mock())
@@ -99,6 +103,11 @@ class Controller:
         pod = self.view.project_pod(body)
         self.view.pods.store(pod.key, pod)
         return pod
+
+    def fill_resource_quota(self, name):
+        full = {"hard": {"pods": "1"}, "used": {"pods": "1"}}
+        quota = project_resource_quota({"metadata": {"name": name}, "spec": full, "status": full})
+        self.view.jobs.admission.quotas.cache.store(f"team/{name}", quota)
 
     def add_allocation(self, job, **fields):
         defaults = {"state": Allocation.STATE_LIVE, "resources": job.pod.resources}
@@ -162,9 +171,7 @@ def test_request_that_covers_the_prediction_outlasts_a_restart(controller, cpu, 
 
 
 def test_job_whose_next_pod_exceeds_a_resource_quota_is_suspended(controller):
-    full = {"hard": {"pods": "1"}, "used": {"pods": "1"}}
-    quota = project_resource_quota({"metadata": {"name": "q"}, "spec": full, "status": full})
-    controller.view.jobs.admission.quotas.cache.store("team/q", quota)
+    controller.fill_resource_quota("q")
     job = controller.add_job(status={"failed": 1})
     controller.serve(job)
     assert controller.events == []
@@ -251,6 +258,74 @@ def test_job_has_no_request_until_its_claim_is_usable(controller, phase, storage
     volumes.claims.store("team/data", project_claim(body))
     controller.serve(job)
     assert controller.requester.submit.called == is_usable
+
+
+def test_job_has_no_request_until_its_affinity_matches_a_pod(controller):
+    job = controller.add_job(pod=NO_PEER)
+    pod = controller.add_pod("pod", job, **NO_PEER)
+    controller.serve(job)
+    assert controller.events == ["WaitingForPeer"]
+    assert not controller.requester.submit.called
+    controller.requester.queue.reset_mock()
+    peer = replace(pod, name="peer", uid="peer", group="", owner="", labels={"app": "absent"})
+    controller.view.pods.store(peer.key, peer)
+    controller.requester.queue.add.assert_any_call(job.pod.group)
+    controller.serve(job)
+    assert controller.requester.submit.called
+
+
+@pytest.mark.parametrize("peer", ["job", "other"])
+def test_affinity_may_name_a_queued_job(controller, peer):
+    selector = {"matchLabels": {naming.GROUP_LABEL: f"{peer}-{peer}"}}
+    affinity = {"podAffinity": {REQUIRED: [{"labelSelector": selector}]}}
+    controller.add_job("other", suspend=True)
+    controller.serve(controller.add_job(suspend=True, pod={"affinity": affinity}))
+    assert controller.requester.submit.called
+
+
+@pytest.mark.parametrize(("name", "may_preempt"), [("limit", False), ("raftalloc", True)])
+def test_request_preempts_under_a_full_resource_quota_only_if_published(
+    controller, name, may_preempt
+):
+    controller.view.client.allocator.explain.return_value = HAS_VICTIMS
+    controller.fill_resource_quota(name)
+    controller.serve(controller.add_job(suspend=True))
+    assert controller.request.terms.non_preempting != may_preempt
+
+
+def test_request_from_before_a_restart_is_replaced_once_it_has_room(controller):
+    allocator = controller.view.client.allocator
+    held_back = ExplainResponse(blockers=[{"code": "PREEMPTION", "rule": "non_preempting"}])
+    allocator.explain.side_effect = lambda asked: held_back if asked.request_id else HAS_VICTIMS
+    controller.fill_resource_quota("limit")
+    job = controller.add_job(suspend=True)
+    controller.queue(job)
+    controller.serve(job)
+    assert not allocator.cancel.called
+    controller.view.jobs.admission.quotas.cache.store("team/limit", None)
+    controller.serve(job)
+    assert allocator.cancel.called
+
+
+@pytest.mark.parametrize(("name", "may_preempt"), [("default-scheduler", True), ("typo", False)])
+def test_pod_preempts_for_quota_only_with_a_known_scheduler(controller, name, may_preempt):
+    controller.view.client.allocator.explain.return_value = HAS_VICTIMS
+    pod = controller.add_pod("pod", controller.add_job(), schedulerName=name)
+    review = controller.requester.handover._has_quota(pod.group, Approval([pod], "", made_at=0))
+    assert controller.run(review) == may_preempt
+
+
+@pytest.mark.parametrize(
+    ("verdict", "priority"),
+    [(ExplainResponse.VERDICT_FITS_NOW, PRIORITY_MEDIUM), (0, PRIORITY_HIGH)],
+)
+def test_label_raises_only_a_request_that_must_wait(controller, verdict, priority):
+    controller.view.client.allocator.explain.return_value = ExplainResponse(verdict=verdict)
+    job = controller.add_job(suspend=True, labels={naming.PRIORITY_LABEL: "high"})
+    controller.serve(job)
+    request = controller.request
+    controller.run(controller.requester._drop_needless_raise(request, build_demand([job.pod])))
+    assert request.priority == priority
 
 
 def test_bind_timeout_starts_once_a_gang_is_partly_bound(controller):

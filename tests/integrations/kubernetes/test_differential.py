@@ -5,9 +5,11 @@ the controller handle them concurrently.
 """
 
 import json
+import time
 from collections import Counter, defaultdict
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 
 import pytest
@@ -189,8 +191,22 @@ def advance_all(plane, system, runs):
     return not Counter(run.advance(pods[run.name], allocations[run.name]) for run in runs)[False]
 
 
+def finish_all(plane, system, runs):
+    """Time out only without progress, since a busy machine makes every observation slow."""
+
+    def remaining():
+        return [(len(run.steps), run.rounds_to_settle) for run in runs]
+
+    def advance(before):
+        is_finished = advance_all(plane, system, runs)
+        return "finished" if is_finished else remaining() != before
+
+    while eventually(partial(advance, remaining()), 2 * WAIT_TIMEOUT_S, interval=0.5) != "finished":
+        time.sleep(0.5)
+
+
 @pytest.mark.heavy
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_gated_pods_run_like_ungated_ones(plane, system):
     system.kill_controller()
     # Groups must bind in time on a busy machine.
@@ -212,7 +228,7 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
             lambda: len(system.nodes()) >= 2 * sum(len(each.nodes) for each in SCENARIOS.values())
         )
         with suppress(AssertionError):  # The comparison says more than a timeout.
-            eventually(lambda: advance_all(plane, system, runs), 3 * WAIT_TIMEOUT_S, interval=0.5)
+            finish_all(plane, system, runs)
         unfinished = [run.name for run in runs if run.is_completing and run.has_unfinished_job()]
 
     assert len(pairs) >= 25

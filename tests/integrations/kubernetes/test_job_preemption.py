@@ -15,7 +15,7 @@ from tests.integrations.kubernetes.jobs import (
     set_quota_owner,
     terminating,
 )
-from tests.integrations.kubernetes.manifests import relative
+from tests.integrations.kubernetes.manifests import spread
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import eventually
 
@@ -83,8 +83,10 @@ def test_job_with_a_deadline_preempts_under_a_full_published_quota(full_site):
     await_replacement(site, "urgent")
 
 
-@pytest.mark.parametrize("pods", ["0", "1"], ids=["forbidden", "full"])
-def test_job_preempts_only_once_its_resource_quota_has_room(full_site, pods):
+@pytest.mark.parametrize(
+    ("pods", "restarts"), [("0", False), ("1", True)], ids=["forbidden", "full"]
+)
+def test_job_preempts_only_once_its_resource_quota_has_room(full_site, pods, restarts):
     site = full_site
     path = f"{site.path}/resourcequotas"
     site.plane.create(path, {"metadata": {"name": "limit"}, "spec": {"hard": {"pods": pods}}})
@@ -92,8 +94,12 @@ def test_job_preempts_only_once_its_resource_quota_has_room(full_site, pods):
     queue_job(site, "urgent", 1, pod=URGENT)
     site.await_event("urgent", "WaitingForResourceQuota")
     eventually(lambda: [state for _, state in site.states()] == [LIVE, WAITING])
-    assert not terminating(site)
+    assert not site.logged("Preempting")
+    if restarts:
+        site.system.kill_controller()
     site.plane.delete(f"{path}/limit")
+    if restarts:
+        site.system.start()
     await_replacement(site, "urgent")
 
 
@@ -102,7 +108,7 @@ def test_job_that_fails_to_start_returns_its_quota_and_does_not_preempt_again(si
     cli(site.system, f"quota set {site.namespace} cpu=1")
     queue_job(site, "healthy", 1)
     site.await_agreement(1)
-    queue_job(site, "urgent", 1, pod={**URGENT, **relative("podAffinity", "absent")})
+    queue_job(site, "urgent", 1, pod={**URGENT, **spread("test", "mistyped")})
     await_replacement(site, "healthy")
     annotations = site.plane.get(job_path(site, "urgent"))["metadata"]["annotations"]
     assert naming.FAILED_START_ANNOTATION in annotations
@@ -111,6 +117,18 @@ def test_job_that_fails_to_start_returns_its_quota_and_does_not_preempt_again(si
     site.add_pod("later")
     site.await_event("later", "Queued")
     assert [state for _, state in site.states()] == [LIVE, WAITING, WAITING]
+
+
+def test_label_does_not_protect_the_quota_of_a_job_that_never_waited(site):
+    site.add_node()
+    cli(site.system, f"quota set {site.namespace} cpu=1")
+    site.system.kill_controller()
+    queue_job(site, "labelled", 1)
+    label_job(site, "labelled", "critical")
+    site.system.start()
+    site.await_agreement(1)
+    queue_job(site, "urgent", 1, pod=URGENT)
+    await_replacement(site, "urgent")
 
 
 @pytest.mark.parametrize("label", ["critical", "low"])

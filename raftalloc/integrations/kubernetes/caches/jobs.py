@@ -228,6 +228,7 @@ class Jobs:
                 resources=sample.resources,
                 rounding=sample.rounding,
                 gated=sample.gated,  # Admission can add node selectors and tolerations.
+                labels=sample.labels,
                 requests=sample.requests,
                 priority=sample.priority,
             )
@@ -244,10 +245,7 @@ class Jobs:
 
 def _is_same_template(old: Pod, new: Pod) -> bool:
     """Compare the templates of two versions of a Job, apart from the group that the controller sets."""
-    if not (old.gated and new.gated):
-        return False
-    is_same_spec = replace(old.gated, labels=new.gated.labels) == new.gated
-    return is_same_spec and (old.uid, old.resources) == (new.uid, new.resources)
+    return (old.uid, old.resources, old.gated) == (new.uid, new.resources, new.gated)
 
 
 def _counts_as_present(pod: Pod, job: Job) -> bool:

@@ -72,9 +72,8 @@ class Occupancy:
         """Return whether other pods may keep a gated pod off a node that has room for it."""
         if pod.gated is None:
             return False
-        labels = pod.gated.labels
         return pod.gated.has_pod_rules or any(
-            selector.matches(pod.namespace, labels) for selector in self._repelled
+            selector.matches(pod.namespace, pod.labels) for selector in self._repelled
         )
 
     def _on_pod(self, key: str, old: Pod | None, new: Pod | None) -> None:

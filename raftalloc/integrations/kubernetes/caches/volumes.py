@@ -1,8 +1,4 @@
-"""Follow the PersistentVolumeClaims, without which kube-scheduler gives a pod no node.
-
-The API server accepts a pod whose claim is missing. A request for it would take quota, and could
-preempt for that quota, although the pod cannot start.
-"""
+"""Follow the PersistentVolumeClaims, without which kube-scheduler gives a pod no node."""
 
 from __future__ import annotations
 

@@ -71,8 +71,8 @@ def has_preferences(metadata: Object, spec: Object) -> bool:
     )
 
 
-def repelled_pods(namespace: str, spec: Object) -> tuple[PodSelector, ...]:
-    """Return selectors for the pods that this pod's required anti-affinity keeps away.
+def related_pods(namespace: str, spec: Object, rule: str) -> tuple[PodSelector, ...]:
+    """Return selectors for the pods that this pod's required `podAffinity` or `podAntiAffinity` names.
 
     A `namespaceSelector` is not evaluated, and is assumed to match every namespace.
     """
@@ -81,7 +81,7 @@ def repelled_pods(namespace: str, spec: Object) -> tuple[PodSelector, ...]:
             () if "namespaceSelector" in term else tuple(term.get("namespaces") or [namespace]),
             parse_label_selector(term["labelSelector"]),
         )
-        for term in spec.get("affinity", {}).get("podAntiAffinity", {}).get(REQUIRED, ())
+        for term in spec.get("affinity", {}).get(rule, {}).get(REQUIRED, ())
         if "labelSelector" in term
     )
 

@@ -79,6 +79,7 @@ class Gated:
         has_preferences: Whether it ranks nodes by soft rules.
         has_claims: Whether it claims devices through dynamic resource allocation.
         volume_claims: The names of its PersistentVolumeClaims.
+        peers: The pods that its required affinity needs nearby.
     """
 
     is_last_gate: bool
@@ -88,13 +89,13 @@ class Gated:
     gpu_resource: str
     priority: types_pb2.Priority.ValueType
     may_preempt: bool
-    labels: Mapping[str, str]
     preferred_terms: list[Object]
     has_constraints: bool
     has_pod_rules: bool
     has_preferences: bool
     has_claims: bool
     volume_claims: tuple[str, ...]
+    peers: tuple[placement_rules.PodSelector, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +172,7 @@ class Pod:
     priority: int
     nominated: str
     repels: tuple[placement_rules.PodSelector, ...]
+    labels: Mapping[str, str]
     deletion: Deletion | None
     lacks_gate: bool
     duration_ms: int
@@ -297,7 +299,8 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         requests=requests,
         priority=spec.get("priority", 0),
         nominated="" if node else status.get("nominatedNodeName", ""),
-        repels=placement_rules.repelled_pods(namespace, spec),
+        repels=placement_rules.related_pods(namespace, spec, "podAntiAffinity"),
+        labels=labels,
         deletion=deletion,
         lacks_gate=not is_managed and _asks_for_raftalloc(metadata),
         duration_ms=duration_ms,
@@ -471,13 +474,13 @@ def _project_gated(
         gpu_resource=next((name for name in GPU_RESOURCES if requests.get(name)), ""),
         priority=priority_class(spec.get("priority", 0)),
         may_preempt=spec.get("preemptionPolicy") != "Never",
-        labels=metadata.get("labels", {}),
         preferred_terms=affinity.get(placement_rules.PREFERRED, []),
         has_constraints=placement_rules.has_constraints(spec),
         has_pod_rules=placement_rules.has_pod_rules(spec),
         has_preferences=placement_rules.has_preferences(metadata, spec),
         has_claims=bool(spec.get("resourceClaims")),
         volume_claims=placement_rules.volume_claims(spec),
+        peers=placement_rules.related_pods(metadata["namespace"], spec, "podAffinity"),
     )
 
 

@@ -91,9 +91,7 @@ class AffinityBuilder:
         spec = requirements(pod)
         node = allocation.node_id
         # kube-scheduler spreads the pods of a Service by default, which is a ranking too.
-        ranks_nodes = spec.has_preferences or self._view.services.selects(
-            pod.namespace, spec.labels
-        )
+        ranks_nodes = spec.has_preferences or self._view.services.selects(pod.namespace, pod.labels)
         # Reserved capacity is on the granted node, so a reservation overrides the pod's ranking.
         if node != UNPLACED and (allocation.reservation_id or not ranks_nodes):
             term = _name_term("In", [node])

@@ -245,7 +245,7 @@ class Handover:
         is_constrained = any(map(self._view.occupancy.is_constrained, pods))
         is_constrained |= any(map(self._view.jobs.is_labelled, pods))
         # Everything about the pods that the review depends on.
-        key = is_constrained, bool(pods[0].group), *map(shape, pods)
+        key = is_constrained, bool(pods[0].group), pods[0].scheduler, *map(shape, pods)
         async with self._lock:
             if self._view.pins_pods or key in self._declined or agent in self.approvals:
                 return False
@@ -332,8 +332,9 @@ class Handover:
             return can_omit and await self._has_quota(agent, approval)
         if explanation.verdict == ExplainResponse.VERDICT_FITS_NOW:
             return not approval.must_preempt
-        # Do not preempt for a pod that needs a kind that no node has yet.
-        return can_preempt(explanation) and not approval.unknown_kinds
+        # Do not preempt for a pod that needs a kind or a scheduler that may not exist.
+        lacks_scheduler = any(map(self._view.occupancy.lacks_scheduler, approval.pods))
+        return can_preempt(explanation) and not (approval.unknown_kinds or lacks_scheduler)
 
     def may_get_new_node(self, pod: Pod) -> bool:
         return not self._headroom.keys().isdisjoint(pod.resources)

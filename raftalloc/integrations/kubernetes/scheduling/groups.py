@@ -33,6 +33,7 @@ from raftalloc.integrations.kubernetes.model.admission import measure_quota_usag
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod, count_wanted
 from raftalloc.integrations.kubernetes.model.pods import parse_time
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
+from raftalloc.integrations.kubernetes.quotas.sync import PUBLISHED_NAME
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
     monotonic,
@@ -301,14 +302,19 @@ class GroupScheduler:
         if delay := self._requeuer.delay(agent):
             self._queue.add_after(agent, delay)
         demand = build_demand(gang.pods, has_roles=may_differ, minimum=gang.minimum)
-        lacks_volume = requester.lacks_volume(agent, gang.pods)
+        lacks_volume = requester.prerequisites.lacks_volume(agent, gang.pods)
         if delay or lacks_volume or not gang.pods or self._still_lacks_room(group, demand):
-            requester.waits.stop(agent)
-            await self._release_others(group, [])
+            await self._withdraw(group)
             await self._suspend(group)
             return
         if self._lacks_pods(group, demand):
             await self._await_creation(group, demand)
+            return
+        if requester.prerequisites.lacks_peer(agent, gang.pods):
+            await self._withdraw(group)
+            # Admission may add the label by which the pods match each other.
+            if not await self._sample(group, demand, is_rejected=True):
+                await self._suspend(group)
             return
         if await requester.restore_priority(agent, demand, group.spare):
             return
@@ -318,17 +324,21 @@ class GroupScheduler:
             return
         if not await self._may_preempt(group, demand):
             demand = demand.without_preemption()
-        if group.spare or not await self._sample(group, demand):
+        is_rejected = requester.is_rejected(agent)
+        if group.spare or not await self._sample(group, demand, is_rejected=is_rejected):
             await self._request(group, demand)
+
+    async def _withdraw(self, group: _Group) -> None:
+        self._requester.waits.stop(group.agent)
+        await self._release_others(group, [])
 
     def _lacks_pods(self, group: _Group, demand: Demand) -> bool:
         """Return whether a resumed Job must create pods before the group may have a request.
 
         A grant would lie idle for as long as Kubernetes refuses the pods or backs off.
         """
-        missing = Counter(
-            pod.uid for pod in demand.essential_pods
-        )  # Expected pods have a Job's UID.
+        # Expected pods have their Job's UID.
+        missing = Counter(pod.uid for pod in demand.essential_pods)
         for job in group.jobs:
             if job.is_suspended or not missing[job.pod.uid] or self._jobs.ungrouped(job):
                 continue
@@ -344,8 +354,7 @@ class GroupScheduler:
     async def _await_creation(self, group: _Group, demand: Demand) -> None:
         """Release everything, and leave the Jobs to retry unless they are short of ResourceQuota."""
         agent = group.agent
-        self._requester.waits.stop(agent)
-        await self._release_others(group, [])
+        await self._withdraw(group)
         self._queue.add_after(agent, QUOTA_LAG_SECONDS)
         missing = [pod for pod in demand.essential_pods if isinstance(pod, ExpectedPod)]
         if shortage := self._room.find_shortage(agent, self._measure(group, missing)):
@@ -373,7 +382,7 @@ class GroupScheduler:
             self._requester.report(agent, demand.pods, "NotPreempting", message, warning=True)
             return False
         need = self._measure(group, demand.essential_pods)
-        if self._room.exceeds_limit(need):
+        if self._room.exceeds_limit(need) or await self._is_held_back(group, demand, need):
             self._without_room.add(agent)
         if agent not in self._without_room:
             return True
@@ -385,7 +394,18 @@ class GroupScheduler:
         await self._requester.resubmit(agent)
         return True
 
-    async def _sample(self, group: _Group, demand: Demand) -> bool:
+    async def _is_held_back(self, group: _Group, demand: Demand, need: Need) -> bool:
+        """Return whether a group could preempt, but lacks room for its pods or did before a restart."""
+        agent = group.agent
+        if not group.spare:
+            # A published ResourceQuota grows once there are victims.
+            lacks_room = bool(self._room.find_shortage(agent, need, ignored=PUBLISHED_NAME))
+        else:
+            is_inherited = agent not in self._since
+            lacks_room = is_inherited and await self._requester.is_non_preempting(group.spare[0])
+        return lacks_room and await self._requester.would_preempt(agent, demand)
+
+    async def _sample(self, group: _Group, demand: Demand, *, is_rejected: bool) -> bool:
         """Resume the Jobs whose real pods must be seen first. Return whether to wait for those."""
         agent = group.agent
         sampler = self._sampler
@@ -396,7 +416,6 @@ class GroupScheduler:
             self._queue.add(agent)  # The demand has changed.
             return True
         owners = {pod.owner for pod in demand.pods}
-        is_rejected = self._requester.is_rejected(agent)
         jobs = [job for job in group.jobs if job.pod.uid in owners]
         due = [job for job in jobs if sampler.is_due(job, is_rejected=is_rejected)]
         unproven = [job for job in jobs if job.is_suspended and not sampler.was_sampled(job)]

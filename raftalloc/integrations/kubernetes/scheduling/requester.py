@@ -41,6 +41,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     monotonic,
 )
 from raftalloc.integrations.kubernetes.scheduling.causes import find_unmatched_selector
+from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
 from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
@@ -101,6 +102,7 @@ class Requester:
         self.handover = Handover(view, recorder, headroom, supervisor.victims, self.resubmit)
         self.victims = supervisor.victims
         self.waits = WaitReporter(view, recorder, self.handover)
+        self.prerequisites = Prerequisites(view, self)
         self.tracking = Tracking(view)
         self._view = view
         self._members = members
@@ -113,38 +115,43 @@ class Requester:
         self._backoffs: dict[str, _Backoff] = {}
         self._labelled: dict[str, int] = {}
         """The priority from a Job's label that each agent's request was last given, or 0."""
-        self._lacking_volumes: dict[str, Sequence[Pod]] = {}
-        view.volumes.claims.subscribe(self._on_volume)
-        view.volumes.classes.subscribe(self._on_volume)
-
-    def _on_volume(self, *_change: object) -> None:
-        for agent, pods in list(self._lacking_volumes.items()):
-            if not self._view.volumes.find_problem(pods):
-                del self._lacking_volumes[agent]
-                self.queue.add(agent)
 
     # Submitting
-
-    def lacks_volume(self, agent: str, pods: Sequence[Pod]) -> bool:
-        """Return whether pods must wait for a volume claim. If so, report that, and watch the claim."""
-        if problem := self._view.volumes.find_problem(pods):
-            self._lacking_volumes[agent] = pods
-            self.report(agent, pods, "WaitingForVolume", problem, warning=True)
-        return bool(problem)
 
     async def would_preempt(self, agent: str, demand: Demand) -> bool:
         """Return whether `submit` would lead to a preemption."""
         request = build_request(self._view, agent, demand)
         if approval := self.handover.approvals.get(agent):
             approval.apply(request)
-        return not request.terms.non_preempting and await self._finds_victims(request)
+        return not request.terms.non_preempting and can_preempt_soon(await self._explain(request))
 
-    async def _finds_victims(self, request: allocator_pb2.AllocateRequest) -> bool:
+    async def is_non_preempting(self, pending: Allocation) -> bool:
+        if pending.state != Allocation.STATE_WAITING:
+            return False
+        explain = allocator_pb2.ExplainRequest(request_id=pending.id, without_estimate=True)
+        explanation = await self._allocator.explain(explain)
+        return any(blocker.rule == "non_preempting" for blocker in explanation.blockers)
+
+    async def _explain(
+        self, request: allocator_pb2.AllocateRequest
+    ) -> allocator_pb2.ExplainResponse:
         explain = allocator_pb2.ExplainRequest(request=request, without_estimate=True)
         try:
-            return can_preempt_soon(await self._allocator.explain(explain))
+            return await self._allocator.explain(explain)
         except (InvalidRequest, Forbidden, Rejected):
-            return False  # `submit` reports these.
+            return allocator_pb2.ExplainResponse()  # `submit` reports these.
+
+    async def _drop_needless_raise(
+        self, request: allocator_pb2.AllocateRequest, demand: Demand
+    ) -> None:
+        """Use the PriorityClass if that starts at once, since a raised grant resists preemption."""
+        raised = request.priority
+        request.priority = class_priority(demand.pods)
+        explanation = await self._explain(request)
+        if explanation.verdict == explanation.VERDICT_FITS_NOW:
+            self._labelled[request.agent_id] = 0  # If it waits after all, the label is applied.
+        else:
+            request.priority = raised
 
     async def restore_priority(self, agent: str, demand: Demand, spare: list[Allocation]) -> bool:
         """Exchange a grant that a label has put below its PriorityClass. Return whether there was one.
@@ -181,6 +188,8 @@ class Requester:
         self._note_label(agent, demand.pods)
         if approval := self.handover.approvals.get(agent):
             approval.apply(request)
+        if request.priority > class_priority(demand.pods):
+            await self._drop_needless_raise(request, demand)
         if demand.keeps_turn:
             await self._keep_turn(request)
         if demand.key:  # A repeated key replays its outcome, so each attempt needs its own.
@@ -233,7 +242,7 @@ class Requester:
                 if not job.priority:
                     message = f"{PRIORITY_LABEL} is ignored; use one of {', '.join(PRIORITIES)}"
                     self._recorder.record(job.pod.reference, "InvalidLabel", message, warning=True)
-            elif PRIORITY_LABEL in requirements(pod).labels:
+            elif PRIORITY_LABEL in pod.labels:
                 message = f"{PRIORITY_LABEL} is ignored on a pod; put it on a queued Job"
                 self._recorder.record(pod.reference, "InvalidLabel", message, warning=True)
 
@@ -259,7 +268,7 @@ class Requester:
             # The pending request may be a preempting one, which only a new request can change.
             raised = build_request(self._view, agent, demand)
             raised.terms.non_preempting = False
-            if priority != pending.priority and await self._finds_victims(raised):
+            if priority != pending.priority and can_preempt_soon(await self._explain(raised)):
                 await self.resubmit(agent)
                 return
         request = queue_pb2.PrioritizeRequest(request_id=pending.id, priority=priority)
@@ -284,8 +293,7 @@ class Requester:
         """Rank a request just above its peers, unless it can start by preempting."""
         if self._view.pins_pods:  # Subpriorities need rules version 3.
             return
-        explain = allocator_pb2.ExplainRequest(request=request, without_estimate=True)
-        if not can_preempt(await self._allocator.explain(explain)):
+        if not can_preempt(await self._explain(request)):
             request.terms.subpriority += 1
             # The higher rank must not make victims of its peers.
             request.terms.non_preempting = True
@@ -335,7 +343,7 @@ class Requester:
         """Drop the records of an agent that has nothing left to request."""
         self._backoffs.pop(agent, None)
         self._labelled.pop(agent, None)
-        self._lacking_volumes.pop(agent, None)
+        self.prerequisites.forget(agent)
         self.waits.stop(agent)
 
     def report(

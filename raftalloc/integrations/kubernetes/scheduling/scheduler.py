@@ -78,7 +78,6 @@ class PodScheduler:
             view,
             recorder,
             self.actions,
-            bind_timeout,
             requeuer,
             preemptors=PreemptorReview(view, self._members),
             update_node=discovery.reconcile,
@@ -150,7 +149,12 @@ class PodScheduler:
             may_request = self._groups.may_request_alone(waiting[0])
             if may_request is None:
                 return  # The group's reconciliation decides that, and then adds this agent again.
-            if not may_request or self._requester.lacks_volume(agent, waiting):
+            needs = self._requester.prerequisites
+            if (
+                not may_request
+                or needs.lacks_volume(agent, waiting)
+                or needs.lacks_peer(agent, waiting)
+            ):
                 waiting = []
         if allocations:
             await self._use_spare(agent, waiting, spare)

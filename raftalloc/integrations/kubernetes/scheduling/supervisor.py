@@ -86,7 +86,6 @@ class Supervisor:
         view: View,
         recorder: Recorder,
         actions: Counter[str],
-        bind_timeout: float,
         requeuer: Requeuer,
         *,
         preemptors: PreemptorReview,
@@ -95,7 +94,7 @@ class Supervisor:
         self._view = view
         self._recorder = recorder
         self._actions = actions
-        self._bind_timeout = bind_timeout
+        self._bind_timeout = requeuer.bind_timeout
         self._requeuer = requeuer
         self._preemptors = preemptors
         self._update_node = update_node

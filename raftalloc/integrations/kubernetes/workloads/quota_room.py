@@ -48,7 +48,7 @@ class QuotaRoom:
         self._waiting: dict[str, Need] = {}
         quotas.cache.subscribe(lambda key, _old, _new: self._wake_fitting(key.partition("/")[0]))
 
-    def find_shortage(self, agent: str, need: Need) -> str:
+    def find_shortage(self, agent: str, need: Need, *, ignored: str = "") -> str:
         """Describe the first ResourceQuota without room, as the API server does, or return ""."""
         others = [claim for owner, claim in self._claims.items() if owner != agent]
         for quota in self._quotas.of(need.namespace):
@@ -62,7 +62,7 @@ class QuotaRoom:
                 for key, hard in sorted(quota.hard.items())
                 if requested[key] and used[key] + requested[key] > hard
             ]
-            if exceeded:
+            if exceeded and quota.name != ignored:
                 return (
                     f"exceeded ResourceQuota: {quota.name}, requested: {_list(exceeded, requested)}, "
                     f"used: {_list(exceeded, used)}, limited: {_list(exceeded, Counter(quota.hard))}"
