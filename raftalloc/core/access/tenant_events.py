@@ -86,6 +86,7 @@ def visible_event(view: TenantView, event: Event, sees_id: Callable[[int], bool]
             return _visible_circuit_event(view, event)
         case throttle_events.RateAdapted():
             is_visible = view.sees_circuit(throttle_events.circuit_of(event))
+            event = replace(event, suspect=())
         case throttle_events.CallThrottled() | CallsBilled():
             is_visible = view.sees_quota(event.agent_type)
         case pools.PoolSet() | pools.PoolDeleted():

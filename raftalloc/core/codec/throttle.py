@@ -77,14 +77,13 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
             throttle.limit_count += limit.is_configured
         for count, *columns in groups:
             for record in _HOLDERS.unpack(columns, strings, count):
-                provider.put_holder(record)
-                throttle.budget_queues.update(None, record)
+                throttle.put_holder(record)
     return throttle
 
 
 def _capture_circuits(provider: Provider) -> list[Sequence[object]]:
     tables: list[Sequence[object]] = [
-        [(key, _without_empty_base(each)) for key, each in provider.circuits.items()],
+        [(key, _without_empty_pace(each)) for key, each in provider.circuits.items()],
         list(provider.tallies.items()),
     ]
     if provider.traffic:
@@ -94,19 +93,21 @@ def _capture_circuits(provider: Provider) -> list[Sequence[object]]:
 
 def _trim(health: Health) -> Sequence[object]:
     if any(health[_HEALTH_FIELDS_MIN:]):
-        return _without_empty_base(health)
+        return _without_empty_pace(health)
     return health[:_HEALTH_FIELDS_MIN]
 
 
-def _without_empty_base(health: Health) -> Sequence[object]:
-    return health if health.base_rate else health[:-1]
+def _without_empty_pace(health: Health) -> Sequence[object]:
+    return health if health.base_rate or health.cut_by else health[:-2]
 
 
 def _unpack_health(packed: Sequence[Any]) -> Health:
     counts, probers, *rest = packed
     health = Health(CallCounts(*counts), tuple(probers), *rest)
     return health._replace(
-        opened_by=tuple(health.opened_by), stopped_by=tuple(map(tuple, health.stopped_by))
+        opened_by=tuple(health.opened_by),
+        stopped_by=tuple(map(tuple, health.stopped_by)),
+        cut_by=tuple(map(tuple, health.cut_by)),
     )
 
 

@@ -83,6 +83,7 @@ def _next_health(health: Health, event: events.HealthEvent, window_ms: int, now_
             return health._replace(
                 percent=event.percent,
                 base_rate=event.base_rate,
+                cut_by=_add_suspect(health.cut_by, event.suspect),
                 increase_ms=event.next_ms,
                 episode_until_ms=event.episode_until_ms or health.episode_until_ms,
             )
@@ -107,7 +108,12 @@ def _halt(
     health: Health, event: events.ProviderPaused | events.ProviderBlocked, now_ms: int
 ) -> Health:
     probe_ms = event.probe_ms or (health.probe_ms if health.is_halted(now_ms) else 0)
-    suspects = health.stopped_by
-    if event.suspect and event.suspect not in suspects:
-        suspects = (*suspects, event.suspect)[-SUSPECTS_MAX:]
+    suspects = _add_suspect(health.stopped_by, event.suspect)
     return health._replace(probe_ms=probe_ms, stopped_by=suspects)
+
+
+def _add_suspect(
+    suspects: tuple[tuple[str, ...], ...], suspect: tuple[str, ...]
+) -> tuple[tuple[str, ...], ...]:
+    is_new = suspect and suspect not in suspects
+    return (*suspects, suspect)[-SUSPECTS_MAX:] if is_new else suspects

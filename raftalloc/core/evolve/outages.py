@@ -141,7 +141,7 @@ def _extend_slots(state: State, gap_ms: int) -> None:
         for record in work.counted(provider.holders.values(), 5):
             if (record.held or record.running) and provider.counts_running(record.scopes):
                 expires_ms = record.expires_ms + gap_ms
-                provider.put_holder(replace(record, expires_ms=expires_ms))
+                state.throttle.put_holder(replace(record, expires_ms=expires_ms))
                 subject = join_subject(record.name, record.holder)
                 state.throttle.schedule(expires_ms, RateTimerType.HOLD, subject)
 
@@ -154,6 +154,8 @@ def _shift_throttle(state: State, step_ms: int) -> None:
             provider.circuits[circuit] = _shift_health(health, step_ms)
         for circuit, tally in work.counted(list(provider.tallies.items()), 10):
             provider.tallies[circuit] = _shift_tally(tally, step_ms)
+        for circuit, seconds in work.counted(list(provider.traffic.items()), 10):
+            provider.traffic[circuit] = tuple((at_ms + step_ms, calls) for at_ms, calls in seconds)
         for scope, limit in work.counted(provider.limits.items(), 5):
             provider.limits[scope] = limit._replace(
                 updated_ms=min(limit.updated_ms + step_ms, state.now_ms),
@@ -163,7 +165,7 @@ def _shift_throttle(state: State, step_ms: int) -> None:
         for holder in work.counted(provider.holders.values(), 15):
             times = _later(holder, step_ms, "expires_ms", "claim_until_ms", "fallback_until_ms")
             times |= _later(holder, step_ms, "asleep_since_ms", "deadline_ms")
-            provider.put_holder(replace(holder, **times))
+            state.throttle.put_holder(replace(holder, **times))
     state.throttle.rebuild_deadlines()
 
 

@@ -104,8 +104,7 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
         charged = add_costs(event.charged, subtract_costs(event.held, event.granted))
         limit = settle_hold(_load(state, provider, scope), previous, None, charged)
         _store(state, provider, limit)
-    provider.put_holder(event)
-    state.throttle.budget_queues.update(previous, event)
+    state.throttle.put_holder(event)
     if state.rules.queued_calls:
         pace.count_calls(provider, previous, event, state.now_ms)
     provider.clock = max(provider.clock, event.clock)
@@ -133,12 +132,11 @@ def _drop_earmark(state: State, provider: Provider, holder: str) -> None:
     """Keep the record for a while, so that a holder that was only slow regains its place."""
     record = provider.holders[holder]
     expires_ms = min(record.expires_ms, state.now_ms + HOLD_MS)
-    provider.put_holder(
+    state.throttle.put_holder(
         replace(
             record, expires_ms=expires_ms, claim=(), claim_depth=0, sleeps_for=(), awaited_budget=""
         )
     )
-    state.throttle.budget_queues.update(record, None)
     state.throttle.schedule(expires_ms, RateTimerType.HOLD, join_subject(provider.name, holder))
 
 

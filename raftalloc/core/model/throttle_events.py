@@ -244,6 +244,7 @@ class RateAdapted:
         base_rate: Calls per minute, derived from the observed rate, or 0 if only configured rates apply.
         quota: The quota whose account is concerned, or empty for the shared account.
         agent: The agent whose account is concerned, if any.
+        suspect: The quota, agent and model of the caller whose 429 caused a cut.
     """
 
     name: str
@@ -255,6 +256,7 @@ class RateAdapted:
     base_rate: int = 0
     quota: str = ""
     agent: str = ""
+    suspect: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

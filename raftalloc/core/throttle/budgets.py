@@ -51,6 +51,7 @@ from raftalloc.core.model.quota_spec import SECOND_MS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.rejections.codes import RENEWS_AT
 from raftalloc.core.model.throttle import COST_MAX, QUOTA_PREFIX, Throttled
+from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.quota import spending
 from raftalloc.core.quota.delegation import undelegated_balance
 from raftalloc.core.state.quotas.accounts import Account
@@ -63,6 +64,7 @@ AHEAD_SHARE: Final = 4
 HELD_POLL_MS: Final = 250
 """When a call that waits for other calls' budget holds should try again."""
 _NANOS_PER_MARGIN_TOKEN: Final = 1_000
+_WORKFLOW_LABEL: Final = ", workflow:"
 
 
 class Funding(NamedTuple):
@@ -143,7 +145,7 @@ def fund(
         if need and needed > balance:
             return _exceeded(state, quota, workflow, account, needed, balance)
         scope = QUOTA_PREFIX + state.quotas.names[quota]
-        budget = f"{kind} of {scope}, workflow:{workflow}"
+        budget = f"{kind} of {scope}{_WORKFLOW_LABEL}{workflow}"
         held = spending.held_for_calls(state, quota, workflow, kind)
         # The balance after other calls' holds, the waiters ahead and this first call.
         unheld = queue.room(budget, balance - held) - needed
@@ -158,6 +160,15 @@ def fund(
         funded_calls = min(funded_calls, calls * allowance // extra_spending)
         margin = min(margin, _token_margin(weights, allowance))
     return Funding(funded_calls, margin, blocked, wait)
+
+
+def awaited_holds(state: State, record: RateDrawn) -> int:
+    """Return the amount held of the budget that a sleeper waits for, or 0 if it waits for none."""
+    if not record.awaited_budget:
+        return 0
+    quota = state.quotas.row(record.limiting_scope.removeprefix(QUOTA_PREFIX))
+    _, _, workflow = record.awaited_budget.partition(_WORKFLOW_LABEL)
+    return spending.held_for_calls(state, quota, workflow, record.limiting_dimension)
 
 
 def _token_margin(weights: Weights, allowance: int) -> int:

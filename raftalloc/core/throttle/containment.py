@@ -134,10 +134,27 @@ def _cut_rate(report: Report, circuit: Circuit, until_ms: int) -> Iterator[Healt
     rules = report.member.state.rules
     callers = circuit._replace(model="")
     if rules.queued_calls:
-        if callers == report.member.account:
-            yield from health.cut_observed_rate(report.provider, circuit, until_ms, report.now_ms)
+        if callers == report.member.account and not _is_refused_alone(report, circuit):
+            yield from health.cut_observed_rate(
+                report.provider, circuit, report.member.own, until_ms, report.now_ms
+            )
     elif callers == WHOLE_PROVIDER and (rules.model_rates or not circuit.model):
         yield from health.cut_rate(report.provider, circuit, until_ms, report.now_ms)
+
+
+def _is_refused_alone(report: Report, circuit: Circuit) -> bool:
+    """Return whether a caller has cut the rate before, and still gets nothing while others succeed.
+
+    Its own key or request is then at fault, and further cuts would only starve the others.
+    """
+    provider = report.provider
+    own = report.member.own
+    is_served = report.feedback.successes or tallies.is_succeeding(provider, own, report.now_ms)
+    if is_served or own not in provider.health_of(circuit).cut_by:
+        return False
+    # A team's account has a tally for each model, and none for all of them.
+    shared = (circuit, circuit._replace(model=own.model))
+    return any(tallies.is_succeeding(provider, each, report.now_ms) for each in shared)
 
 
 def _scoped_circuit(report: Report) -> Circuit:

@@ -205,7 +205,7 @@ def cut_rate(
 
 
 def cut_observed_rate(
-    provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
+    provider: Provider, circuit: Circuit, caller: Circuit, until_ms: int, now_ms: int
 ) -> Iterator[HealthEvent]:
     """Lower an account's or a model's rate, once for an episode of 429s whose pause ends at `until_ms`."""
     if provider.spec().adaptive.disabled:
@@ -213,7 +213,8 @@ def cut_observed_rate(
     health = provider.health_of(circuit)
     if now_ms >= health.episode_until_ms:
         cut = _cut(provider, circuit, until_ms, now_ms)
-        yield replace(cut, base_rate=pace.base_after_cut(provider, circuit, cut.percent, now_ms))
+        base_rate = pace.base_after_cut(provider, circuit, cut.percent, now_ms)
+        yield replace(cut, base_rate=base_rate, suspect=tuple(caller))
     elif base_rate := pace.corrected_base(provider, circuit, now_ms):
         correction = adapt(provider, circuit, health.percent, "RATE_LIMITED", now_ms)
         yield replace(correction, base_rate=base_rate)

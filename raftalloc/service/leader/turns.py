@@ -21,6 +21,7 @@ from raftalloc.core.model import throttle_events as events
 from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.throttle import OPEN, WHOLE_PROVIDER, DropClaims
 from raftalloc.core.state.throttle.sleepers import group_of, place_of
+from raftalloc.core.throttle.budgets import awaited_holds
 from raftalloc.core.throttle.circuits import quota_chain
 from raftalloc.core.throttle.sleepers import sleep_ms
 
@@ -141,7 +142,8 @@ class Turns:
         for name, provider in state.throttle.providers.items():
             for group, places in work.counted(provider.sleepers.groups.items(), 2):
                 first = next(self._listening(name, places), None)
-                inputs = first, places[0], provider.limits.get(group[0]), provider.health
+                held = awaited_holds(state, provider.holders[first]) if first else 0
+                inputs = first, places[0], provider.limits.get(group[0]), provider.health, held
                 forecast = earlier.get((name, group))
                 if forecast is None or forecast.at_ms <= now_ms or forecast.inputs != inputs:
                     wait_ms = self._wake_front(state, provider, places, now_ms)

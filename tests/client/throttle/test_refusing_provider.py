@@ -58,3 +58,18 @@ def test_few_calls_are_refused_and_high_priority_gets_most(limit, scope):
     assert served.total() >= 45
     assert sum(high) > 0.8 * served.total()
     assert min(high) > 0
+
+
+@pytest.mark.parametrize("scope", [ErrorScope.MODEL, ErrorScope.LIMIT])
+def test_one_caller_that_is_always_refused_does_not_starve_the_others(scope):
+    def fail(call):
+        refused.settle(call, outcome=CallOutcome.RATE_LIMITED, scope=scope)
+        cluster.after(3, lambda: refused.start(then=fail))
+
+    cluster = Cluster(requests="10000/min")
+    refused, healthy = cluster.client(Priority.HIGH), cluster.client()
+    refused.state.caller.model = healthy.state.caller.model = "large"
+    refused.start(then=fail)
+    healthy.loop(duration=0.25)
+    cluster.run(60)
+    assert healthy.admitted(start=30) > 60

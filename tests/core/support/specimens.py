@@ -436,7 +436,9 @@ EVENTS: tuple[Event, ...] = (
         spare_kinds=("api_quota",), is_near=True, standby_nodes=("n3",), standby_since_ms=(7,),
     ),
     events.Detached(7, 5, "agent_7", "audit", "n1", is_ending=True),
-    throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000, "large", 600, "risk", "a_1"),
+    throttle_events.RateAdapted(
+        "llm", 50, "RATE_LIMITED", 7000, 3000, "large", 600, "risk", "a_1", ("risk", "a_1", "large"),
+    ),
     throttle_events.RateDrawn(
         "llm", "h", "local", 1, 9000, rate_limited=1, awaited_budget="cost of quota:risk, workflow:",
         awaited_bill=(("tokens", 5),), budget_claim=5000, budget_since_ms=7000,

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model.commands import HIGH, LOW
+from raftalloc.core.model.commands import HIGH, LOW, TakeLead
 from raftalloc.core.model.throttle import DropClaims
 from raftalloc.core.throttle.sleepers import sleep_ms
 from tests.core.support.budgets import set_quota
-from tests.core.support.harness import SECOND
+from tests.core.support.harness import HOUR, SECOND
 from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost
 
 
@@ -104,3 +104,11 @@ def test_older_rules_serve_whoever_asks_first():
     running, low, _ = (start(harness, each) for each in (LOW, LOW, HIGH))
     running.request_tokens()
     assert ask(low).record.granted
+
+
+@pytest.mark.parametrize("sleep", [True, False])
+def test_a_waiter_keeps_its_place_across_a_clock_step(harness, sleep):
+    start(harness, LOW)
+    start(harness, HIGH, sleep=sleep)
+    harness.submit_at(harness.now_ms + HOUR, TakeLead("r1", HOUR, step=True))
+    assert not harness.admits(1, 10, who=member(LOW))

@@ -118,3 +118,14 @@ def test_older_rules_cut_only_the_configured_rate():
     refuse(harness)
     assert harness.admits(5_000)
     assert not harness.state.throttle.provider(NAME).traffic
+
+
+@pytest.mark.parametrize(("served", "percent"), [([TRADING], 50), ([TRADING, RISK], 25), ([], 25)])
+def test_a_caller_cuts_the_rate_again_unless_only_others_are_served(harness, served, percent):
+    refuse(harness)
+    harness.restart()
+    harness.advance(2 * SECOND)
+    for each in served:
+        Holder(harness, each).report(successes=1)
+    Holder(harness, RISK).report(rate_limited=1)
+    assert harness.state.throttle.provider(NAME).health.percent == percent

@@ -217,6 +217,7 @@ class Health(NamedTuple):
         stopped_by: The last few narrower circuits whose reports blocked it or paused it for long. If
             one of them reports such an error again, it is stopped instead of this circuit.
         base_rate: Calls per minute to which `percent` also applies, or 0; see `core.throttle.pace`.
+        cut_by: The last few callers whose 429s cut its rate.
     """
 
     counts: CallCounts = CallCounts()
@@ -233,6 +234,7 @@ class Health(NamedTuple):
     opened_by: tuple[str, ...] = ()
     stopped_by: tuple[tuple[str, ...], ...] = ()
     base_rate: int = 0
+    cut_by: tuple[tuple[str, ...], ...] = ()
 
     @property
     def pace(self) -> int:
@@ -359,6 +361,12 @@ class Throttle:
     def provider(self, name: str) -> Provider:
         """Return a provider, or a blank one that is not stored."""
         return self.providers.get(name) or Provider(name)
+
+    def put_holder(self, record: RateDrawn) -> None:
+        """Store a holder's record with its provider, and in the index of waiters for budgets."""
+        provider = self.providers[record.name]
+        self.budget_queues.update(provider.holders.get(record.holder), record)
+        provider.put_holder(record)
 
     def schedule(self, at_ms: int, timer_type: int, subject: str) -> None:
         """Schedule a deadline that is already stored in its record."""
