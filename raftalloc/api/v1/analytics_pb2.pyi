@@ -1518,7 +1518,7 @@ class GetPricesResponse(_message.Message):
     index: _builtins.int
     """The log index of the state that was read."""
     digest: _builtins.str
-    """Identifies the list's content, for `SetPricesRequest.digest`. Empty before rules version 6."""
+    """Identifies the list's content, for `SetPricesRequest.digest`. Servers up to 0.5.0 omit it."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.prices import Price, merge_prices, to_price_list
-from raftalloc.errors import Rejected
+from raftalloc.client.throttle.downgrade import is_unknown_field
+from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,9 +59,11 @@ async def rewrite_prices(
         )
         try:
             await service.set_prices(request)
-        except Rejected as error:
+        except RaftallocError as error:
             attempts += 1
-            if error.code != "PRICES_CHANGED" or attempts == ATTEMPTS_MAX:
+            is_conflict = isinstance(error, Rejected) and error.code == "PRICES_CHANGED"
+            has_older_leader = stored.digest and is_unknown_field(error)  # during an upgrade
+            if not (is_conflict or has_older_leader) or attempts == ATTEMPTS_MAX:
                 raise
         else:
             return request.prices

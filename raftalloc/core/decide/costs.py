@@ -20,9 +20,16 @@ def digest_prices(prices: PricesSet) -> str:
     return blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def set_prices(state: State, command: SetPrices) -> Decision:
+def check_digest(state: State, command: SetPrices) -> Rejection | None:
+    """Reject a change that was made to an outdated list."""
     if command.digest and command.digest != digest_prices(state.prices):
         return Rejection(rejections.PRICES_CHANGED, "digest")
+    return None
+
+
+def set_prices(state: State, command: SetPrices) -> Decision:
+    if conflict := check_digest(state, command):
+        return conflict
     yield PricesSet(command.prices, command.token_prices, command.currency, command.timezone)
     return Outcome(DONE)
 

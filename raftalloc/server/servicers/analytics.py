@@ -18,7 +18,6 @@ from raftalloc.core import work
 from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -128,8 +127,7 @@ class AnalyticsServicer:
     ) -> analytics_pb2.GetPricesResponse:
         """Return the price list."""
         prices = costs.prices_to_proto(self._engine.state.prices)
-        has_digest = self._engine.rules_version >= RULES_6
-        digest = digest_prices(self._engine.state.prices) if has_digest else ""
+        digest = digest_prices(self._engine.state.prices)
         return analytics_pb2.GetPricesResponse(
             prices=prices, index=self._engine.index, digest=digest
         )

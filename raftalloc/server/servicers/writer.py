@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
+from raftalloc.core.decide.costs import check_digest
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
@@ -19,10 +21,11 @@ from raftalloc.core.model.commands import (
     Terminate,
     Tick,
 )
+from raftalloc.core.model.costs import SetPrices
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.reservation_templates import FireTrigger
-from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.rules import RULES_4, RULES_6
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type
@@ -72,6 +75,7 @@ class Writer:
         self._space_refusal = space_refusal
         self._proposer = proposer
         self._engine = engine
+        self._setting_prices = asyncio.Lock()
         self.is_embedded = embedded
 
     def add_handlers(self, servicer: object, service: str) -> None:
@@ -96,10 +100,26 @@ class Writer:
             command = confine_change(self._engine.state, call.authority, command)
         elif isinstance(command, DelegateBudget):
             check_delegation(self._engine.state, call.authority, command)
-        outcome = await self.execute(command, request.idempotency, call)
+        if isinstance(command, SetPrices) and not await self.has_rules(RULES_6):
+            outcome = await self._set_prices_in_turn(command, request.idempotency, call)
+        else:
+            outcome = await self.execute(command, request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)
         return rpc.to_response(request, outcome, self._engine.state)
+
+    async def _set_prices_in_turn(
+        self, command: SetPrices, idempotency: types_pb2.Idempotency, call: Call
+    ) -> Outcome:
+        """Check the digest in the leader, one change at a time, because older rules cannot log it."""
+        logged = replace(command, digest="")
+        async with self._setting_prices:
+            await self.catch_up()
+            self.check(call, logged)
+            conflict = check_digest(self._engine.state, command)
+            if conflict and not self._is_retry(self.build_envelope(logged, idempotency, call)):
+                raise rejection_to_error(conflict)
+            return await self.execute(logged, idempotency, call)
 
     def build_envelope(
         self, command: Command, idempotency: types_pb2.Idempotency, call: Call

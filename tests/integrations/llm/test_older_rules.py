@@ -1,10 +1,13 @@
-"""A 429 that names no model lowers a rate under every rules version."""
+"""429s and price changes under older rules."""
+
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 
 from raftalloc import SyncResourceManager
 from raftalloc.integrations.llm import rate_limited
+from raftalloc.server.servicers import writer
 from raftalloc.server.wiring import components
 from tests.integrations.llm.support import eventually
 from tools.support.mock_provider.replies import json_reply
@@ -30,3 +33,19 @@ def test_the_whole_limit_is_slowed_unless_models_have_rates(
         with rate_limited(httpx.Client(trust_env=False, timeout=WAIT_TIMEOUT_S), limiter) as client:
             client.post(f"{provider.url}/model/nova/converse", json={"messages": []})
         eventually(read_percents, percents)
+
+
+@pytest.mark.slow
+def test_simultaneous_price_changes_are_kept_without_raising_the_rules(tmp_path, monkeypatch):
+    def add_price(name):
+        manager.update_prices(token_rates={name: {"tokens": 1}})
+
+    monkeypatch.setattr(components, "RULES_VERSION", 5)
+    raised = []
+    monkeypatch.setattr(writer, "SwitchRules", raised.append)
+    names = {f"provider{number}" for number in range(8)}
+    with SyncResourceManager(data_dir=str(tmp_path), timeout=WAIT_TIMEOUT_S) as manager:
+        with ThreadPoolExecutor(len(names)) as pool:
+            list(pool.map(add_price, names))
+        assert {each.provider for each in manager.get_prices().token_rates} == names
+        assert not raised
