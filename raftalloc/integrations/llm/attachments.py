@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import functools
 import re
+import zlib
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftalloc.integrations.llm.estimate import (
@@ -37,6 +41,10 @@ _RECORDING_BYTES_PER_TOKEN_MIN: Final = 40
 """Gemini's 32 tokens a second, for audio of 8 kbit/s in base64."""
 _PDF_START: Final = "JVBERi"
 _PDF_PAGE: Final = re.compile(rb"/Type\s*/Page\b")
+_PDF_OBJECT_STREAM: Final = re.compile(rb"/ObjStm\b")
+_PDF_STREAM_START: Final = re.compile(rb".{0,512}?stream\r?\n", re.DOTALL)
+_OBJECT_STREAMS_MAX: Final = 128
+_OBJECT_STREAM_BYTES_MAX: Final = 128 << 10
 
 
 class Attachment(NamedTuple):
@@ -96,10 +104,21 @@ def _read_part(part: JsonObject) -> tuple[str, str]:
 
 
 def _count_pdf_pages(data: str) -> int:
-    """Return 0 for another format, or if the page objects are compressed. Fonts make the size no guide."""
+    """Return 0 for another format, or if the page objects are encrypted. Fonts make the size no guide."""
     if not data.startswith(_PDF_START):
         return 0
     try:
-        return sum(1 for _ in _PDF_PAGE.finditer(base64.urlsafe_b64decode(data)))
+        pdf = base64.urlsafe_b64decode(data)
     except ValueError:
         return 0
+    return sum(1 for part in _pdf_objects(pdf) for _ in _PDF_PAGE.finditer(part))
+
+
+def _pdf_objects(pdf: bytes) -> Iterator[bytes]:
+    """Yield a PDF, and a bounded part of the objects that it keeps in compressed streams."""
+    yield pdf
+    for header in islice(_PDF_OBJECT_STREAM.finditer(pdf), _OBJECT_STREAMS_MAX):
+        if start := _PDF_STREAM_START.match(pdf, header.end()):
+            stream = pdf[start.end() : start.end() + _OBJECT_STREAM_BYTES_MAX]
+            with contextlib.suppress(zlib.error):
+                yield zlib.decompressobj().decompress(stream, _OBJECT_STREAM_BYTES_MAX)

@@ -75,6 +75,7 @@ class Plan(NamedTuple):
         limit: The name and value of its output limit, if it has one.
         hides_cost: Whether its response will not tell what it cost.
         limits_per_model: Whether any 429 covers only its model.
+        is_background: Whether it goes on generating if the connection closes.
     """
 
     model: str
@@ -89,6 +90,7 @@ class Plan(NamedTuple):
     limit: tuple[str, int]
     hides_cost: bool
     limits_per_model: bool
+    is_background: bool
 
 
 class Quote(NamedTuple):
@@ -225,6 +227,7 @@ class Call(Exchange):
 
     def on_headers(self, status: int, headers: Mapping[str, str]) -> None:
         super().on_headers(status, headers)
+        self._reader.is_background = self.plan.is_background  # Gemini's events do not say so.
         if status < 300 and (remaining := parse_remaining(headers)):
             self._permit.report_remaining(**remaining)
 

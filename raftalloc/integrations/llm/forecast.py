@@ -35,6 +35,7 @@ class Unknowns(NamedTuple):
         tools: Whether it has hosted tools.
         images: See `Unseen`.
         likely: See `Unseen`.
+        is_sized: See `Unseen`.
     """
 
     output: bool = False
@@ -44,7 +45,8 @@ class Unknowns(NamedTuple):
     encoded: int = 0
     tools: bool = False
     images: int = 0
-    likely: int | None = None
+    likely: int = 0
+    is_sized: bool = False
 
     @property
     def kind(self) -> str:
@@ -81,14 +83,14 @@ class Forecaster:
         previous_id = unknowns.previous_id
         stored = self._responses.get(f"{caller} {previous_id}") if previous_id else 0
         prompt += stored or 0
-        unreported = 0
+        similar = tuple(self._surpluses.get(f"{key} {unknowns.kind}") or ())
         is_unknown = unknowns.input or stored is None or unknowns.images > CAUTIOUS_INPUT_TOKENS
         caution = CAUTIOUS_INPUT_TOKENS if is_unknown else unknowns.images
         if is_unknown or unknowns.encoded:
-            similar = tuple(self._surpluses.get(f"{key} {unknowns.kind}") or ())
             unreported = _likely_surplus(unknowns, similar, stored)
             surplus = max(surplus, caution + unknowns.encoded, unreported, *similar)
         else:
+            unreported = _likely_surplus(unknowns, similar, stored) if unknowns.images else 0
             surplus += caution
         typical = cautious = estimate.output
         if unknowns.output:
@@ -119,12 +121,12 @@ def _likely_surplus(unknowns: Unknowns, similar: tuple[int, ...], stored: int | 
 
     `stored` is the size of the response that the call continues, or None if that is unknown.
     """
-    if unknowns.likely is not None or not similar:
-        return (unknowns.likely or 0) + unknowns.encoded
-    usual = max(0, median_low(similar) - (stored or 0))
+    has_only_attachments = stored is not None and not unknowns.tools
+    if not similar or (unknowns.is_sized and has_only_attachments):
+        return unknowns.likely + unknowns.encoded
+    usual = max(unknowns.likely, median_low(similar) - (stored or 0))
     bound = unknowns.attached + unknowns.encoded + unknowns.images
-    is_bounded = bound and stored is not None and not unknowns.tools
-    return min(usual, bound) if is_bounded else usual
+    return min(usual, bound) if bound and has_only_attachments else usual
 
 
 def _append(samples: Recent[deque[int]], key: str, value: int) -> None:

@@ -20,7 +20,11 @@ from raftalloc.integrations.llm.hosted_tools import find_hosted_tools
 from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object, request_parts
 from raftalloc.integrations.llm.pricing import find_unpriced_tool, load_list_prices
 from raftalloc.integrations.llm.prompt_cache import Prediction, PromptCache, cache_lifetime
-from raftalloc.integrations.llm.providers import find_provider
+from raftalloc.integrations.llm.providers import (
+    OPENAI_COMPATIBLE,
+    find_named_provider,
+    find_provider,
+)
 from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import unmetered_call, unpriced_tool
 from raftalloc.integrations.llm.unseen import find_unseen_input
@@ -52,8 +56,10 @@ class Meter:
         estimate: Estimator = estimate_tokens,
         count_max_tokens: bool | None = None,
         sweeps: bool = True,
+        upstream: str = "",
     ) -> None:
         self._errors = errors
+        self._upstream = upstream
         self._estimate = estimate
         self._count_max_tokens = count_max_tokens
         self._prompt_cache = PromptCache(SystemClock().monotonic)
@@ -90,6 +96,8 @@ class Meter:
         if hides_cost:
             estimate = Tokens(0, 0)
         provider = find_provider(host, path)
+        if provider is OPENAI_COMPATIBLE:
+            provider = find_named_provider(self._upstream, path, model)
         counting = choose_counting(
             provider, model, body, estimate, count_max_tokens=self._count_max_tokens
         )
@@ -113,6 +121,7 @@ class Meter:
                 tools=tools is not None,
                 images=unseen.images,
                 likely=unseen.likely,
+                is_sized=unseen.is_sized,
             )
         tier = find_tier(body)
         per_model = provider.limits_per_model or bool(endpoints.model_in_path(path))
@@ -129,6 +138,7 @@ class Meter:
             limit,
             hides_cost,
             per_model,
+            is_background=body.get("background") is True,
         )
 
     async def admit(

@@ -140,7 +140,10 @@ OPENAI_COMPATIBLE: Final = replace(
     OPENAI, host="", output_limit=OutputLimit.RESERVED, limits_per_model=False
 )
 
+_OPENAI_GATEWAY: Final = replace(OPENAI_COMPATIBLE, output_limit=OPENAI.output_limit)
+
 _PROVIDERS: Final = (BEDROCK, GEMINI, OPENROUTER, OPENAI, ANTHROPIC, ANTHROPIC_COMPATIBLE, AZURE)
+_OPENAI_MODEL: Final = re.compile(r"(openai/|ft:)?(gpt-\d|chatgpt-|o\d)")
 
 
 @functools.lru_cache(256)
@@ -155,4 +158,14 @@ def find_provider(host: str, path: str) -> Provider:
             return provider
         if provider.path and re.search(provider.path, path):
             return provider
+    return OPENAI_COMPATIBLE
+
+
+def find_named_provider(name: str, path: str, model: str) -> Provider:
+    """Return the rules for a proxy upstream that only its name can identify, such as a gateway."""
+    if "azure" in name.lower() and path.startswith("/openai/"):
+        return AZURE
+    # The name alone may only describe the API of a self-hosted server.
+    if "openai" in name.lower() and _OPENAI_MODEL.match(model):
+        return _OPENAI_GATEWAY
     return OPENAI_COMPATIBLE

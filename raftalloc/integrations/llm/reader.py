@@ -118,8 +118,10 @@ class ResponseReader:
         `model`, `tier` and `tools` are the request's. `hidden_output` is the reasoning that a
         stream is thought to have left out, which can raise its output as far as the estimate.
         """
-        if self.shows_output:
-            streamed = max(-(-self._content_bytes // BYTES_PER_TOKEN), self._deltas)
+        streamed = max(-(-self._content_bytes // BYTES_PER_TOKEN), self._deltas)
+        if self.is_background:
+            estimate = Tokens(estimate.input, max(streamed, estimate.output))
+        elif self.shows_output:
             streamed = max(streamed, self.document_tokens)
             output = max(streamed, min(streamed + hidden_output, estimate.output))
             estimate = Tokens(estimate.input, output)

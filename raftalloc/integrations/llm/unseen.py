@@ -57,14 +57,16 @@ class Unseen(NamedTuple):
         attached: The most tokens that those can add.
         encoded: The tokens of text that looks like media, such as encrypted reasoning.
         images: The most tokens that its images can add to the estimate.
-        likely: The tokens that the other attachments probably add to it, if their content tells.
+        likely: The tokens that the other attachments probably add to it, as far as their content tells.
+        is_sized: Whether there are such attachments, and the content of each tells.
     """
 
     is_unknown: bool = False
     attached: int = 0
     encoded: int = 0
     images: int = 0
-    likely: int | None = None
+    likely: int = 0
+    is_sized: bool = False
 
 
 def find_unseen_input(body: JsonObject, model: str) -> Unseen:
@@ -104,7 +106,8 @@ def _total(attached: list[Attachment], encoded: int, model: str) -> Unseen:
     # The estimate already has `ATTACHMENT_TOKENS` for each.
     sizes = [max(0, each.likely - ATTACHMENT_TOKENS) for each in files if each.likely]
     most = sum(each.most for each in files)
-    return Unseen(bool(files), most, encoded, images, sum(sizes) if sizes else None)
+    is_sized = 0 < len(sizes) == len(files)
+    return Unseen(bool(files), most, encoded, images, sum(sizes), is_sized)
 
 
 def _nested_parts(part: JsonObject) -> list[object] | None:

@@ -56,7 +56,9 @@ class Gateway:
         by_name = {each.name: each for each in upstreams}
         self._find_route = functools.lru_cache(256)(functools.partial(find_route, by_name))
         self._hosts = {each.name: each.host for each in upstreams}
-        self._meters = {name: Meter(NETWORK_ERRORS, sweeps=False) for name in by_name}
+        self._meters = {
+            name: Meter(NETWORK_ERRORS, sweeps=False, upstream=name) for name in by_name
+        }
         self._accounts = accounts
         self._wait = wait
         self._session = open_session()

@@ -4,6 +4,7 @@ import base64
 import json
 import struct
 import tracemalloc
+import zlib
 from unittest import mock
 
 import httpx
@@ -334,9 +335,12 @@ FILE = {"type": "input_file", "file_id": "file-1"}
 ENCODED = "A" * 8_000
 
 
-def pdf(pages):
+def pdf(pages, *, is_compressed=False):
     """Return a document whose size is mostly a font."""
-    content = b"%PDF-1.4 /Type /Pages" + b" /Type /Page" * pages + bytes(300_000)
+    objects = b"/Type /Pages" + b" /Type /Page" * pages
+    if is_compressed:
+        objects = b"<</Type/ObjStm/Filter/FlateDecode>>\nstream\r\n" + zlib.compress(objects)
+    content = b"%PDF-1.5 " + objects + bytes(300_000)
     return {"type": "input_file", "file_data": base64.b64encode(content).decode()}
 
 
@@ -351,6 +355,7 @@ def added_input(ended):
         (FILE, 0),
         (pdf(1), 0),
         (pdf(11), 16_000),
+        (pdf(11, is_compressed=True), 16_000),
         ({"inlineData": {"mimeType": "text/csv", "data": ENCODED * 10}}, 15_000 - 1_600),
         ({"type": "input_audio", "input_audio": {"data": ENCODED * 200}}, 2_400 - 1_600),
         ({"type": "input_image", "image_url": f"data:image/png;base64,{ENCODED}"}, 0),
@@ -504,3 +509,49 @@ def test_an_interrupted_interaction_is_billed_its_usage_so_far(attempt):
     streamed = attempt(*INTERACTIONS, model=FLASH, stream=True)
     bill = streamed.interrupt({"event_type": "step.stop", "usage": usage})
     assert bill == estimate(listed(FLASH, input_tokens=60_000, output_tokens=500))
+
+
+@pytest.mark.parametrize(
+    ("limit", "text", "output"),
+    [(9_000, "Hi", 9_000), (None, ENCODED, 2_000)],
+    ids=["limit", "content"],
+)
+def test_closing_a_background_interaction_does_not_end_its_bill(attempt, limit, text, output):
+    settings = {"generation_config": {"max_output_tokens": limit}, "background": True}
+    streamed = attempt(*INTERACTIONS, model=FLASH, stream=True, **settings)
+    streamed.interrupt({"event_type": "step.delta", "delta": {"type": "text", "text": text}})
+    assert billed_output(streamed) == output
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"input": [pdf(1), FILE]},
+        {"input": [pdf(1)], "previous_response_id": "resp_1"},
+        {"input": [{"type": "input_image", "file_id": "file-1"}], "model": "gpt-4o-mini"},
+    ],
+)
+def test_input_that_its_content_does_not_size_is_billed_like_the_last_call(attempt, body):
+    meter = Meter(call.NetworkErrors())
+    attempt(meter=meter, **body).json({"usage": USAGE | {"input_tokens": 30_000}})
+    later = attempt(meter=meter, **body)
+    later.bill()
+    assert later.permit.settle.call_args.kwargs["usage"].input == 30_000
+
+
+@pytest.mark.parametrize(
+    ("upstream", "path", "model", "counted"),
+    [
+        ("openai", "/v1/responses", "gpt-5.4", 8_000),
+        ("azure", "/openai/v1/responses", "production", 8_001),
+        ("openai", "/v1/responses", "gpt-oss-20b", 1_100),
+        ("llama", "/v1/responses", "gpt-3.5-turbo", 1_100),
+    ],
+)
+def test_a_gateway_named_after_its_provider_counts_like_it(attempt, upstream, path, model, counted):
+    meter = Meter(call.NetworkErrors(), upstream=upstream)
+    ended = attempt(path=path, meter=meter, model=model, max_output_tokens=8_000)
+    ended.call.on_headers(200, {})
+    ended.call.on_chunk(json.dumps({"usage": USAGE}).encode())
+    ended.call.on_chunk(b"")
+    assert ended.permit.settle.call_args.kwargs["tokens"] == counted
