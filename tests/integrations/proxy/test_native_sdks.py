@@ -247,3 +247,17 @@ def test_google_genais_quickstart_is_billed_until_the_budget_is_spent(
     manager.adjust_spending(team.name, "cost", 1, reason="spent")
     with pytest.raises(Exception, match="BUDGET_EXCEEDED"):
         gemini.interactions.create(model="gemini-3.5-flash", input="Hi")
+
+
+@pytest.mark.parametrize("gemini", ["wrapper"], indirect=True)
+def test_a_background_interaction_is_billed_when_it_is_retrieved(
+    gemini, team, provider, monkeypatch
+):
+    provider.script = lambda: json_reply({"id": "v1_1", "status": "in_progress"})
+    started = gemini.interactions.create(model=FLASH["model"], input="Hi", background=True)
+    usage = {"total_input_tokens": 4000, "total_output_tokens": 900}
+    done = httpx.Response(200, json={"id": "v1_1", "status": "completed", "usage": usage})
+    # The mock provider does not store interactions.
+    monkeypatch.setattr(httpx.HTTPTransport, "handle_request", lambda *_: done)
+    gemini.interactions.get(started.id)
+    team.expect_cost(FLASH_COST)
