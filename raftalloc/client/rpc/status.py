@@ -240,3 +240,8 @@ _ERROR_BUILDERS: Final[Mapping[str, Callable[[str, Trailing], RaftallocError]]] 
     "Compacted": _build_compacted,
     "NotLeader": _build_not_leader,
 }
+
+
+def is_unknown_field(error: RaftallocError) -> bool:
+    """Return whether the error's field is a path such as `field 9` or `caller.field 9`."""
+    return isinstance(error, InvalidRequest) and error.field.split(".")[-1].startswith("field ")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.prices import Price, merge_prices, to_price_list
-from raftalloc.client.throttle.downgrade import is_unknown_field
+from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import copy
 import os
 from functools import cached_property
+from typing import Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.client.stubs import generated
-from raftalloc.core.model.rules import RULES_5
+
+_MODEL_RATES_RULES: Final = 5
 
 
 class ThrottleService(generated.ThrottleService):
@@ -22,7 +24,7 @@ class ThrottleService(generated.ThrottleService):
 
     async def has_model_rates(self, timeout: float) -> bool:
         """Return whether the cluster lowers a single model's rate after a 429."""
-        return await self._terms.has_rules(RULES_5, timeout)
+        return await self._terms.has_rules(_MODEL_RATES_RULES, timeout)
 
     async def acquire(
         self, request: throttle_pb2.AcquireRequest, *, timeout: float | None = None

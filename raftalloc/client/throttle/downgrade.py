@@ -4,18 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.errors import InvalidRequest, RaftallocError
-
 if TYPE_CHECKING:
     from raftalloc.api.v1.throttle_pb2 import DrawRequest
 
 RETRY_S: Final = 60.0
 """How long to leave the fields out before checking whether the server has been upgraded."""
-
-
-def is_unknown_field(error: RaftallocError) -> bool:
-    """Return whether the error's field is a path such as `field 9` or `caller.field 9`."""
-    return isinstance(error, InvalidRequest) and error.field.split(".")[-1].startswith("field ")
 
 
 def downgrade(request: DrawRequest) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.client.throttle import downgrade
 from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
@@ -202,7 +203,7 @@ class Driver:
             try:
                 return await self._service.draw(request, timeout=timeout, delay=delay)
             except RaftallocError as error:
-                if not downgrade.is_unknown_field(error):
+                if not is_unknown_field(error):
                     raise
             self._downgraded_until = clock() + downgrade.RETRY_S
         downgrade.downgrade(request)

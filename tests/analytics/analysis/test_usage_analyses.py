@@ -164,7 +164,8 @@ def test_contended_capacity_is_not_suggested_as_a_saving():
 def test_prices_survive_a_snapshot():
     prices = SetPrices((Price("cpu", "", 5),), (TokenPrice("llm", "tokens", 7),), "EUR")
     state = RecordedLog(prices).state
-    assert astuple(decode_state(encode_state(state)).prices) == astuple(prices)
+    *stored_fields, _digest = astuple(prices)  # The digest is only a precondition.
+    assert astuple(decode_state(encode_state(state)).prices) == tuple(stored_fields)
 
 
 def test_a_subtree_has_its_children_as_teams_and_no_idle_cost(morning):

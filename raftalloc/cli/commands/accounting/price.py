@@ -24,8 +24,8 @@ from raftalloc.client.model.prices import (
     price_key,
 )
 from raftalloc.client.model.usage import parse_rates
+from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.client.stubs.prices import edit_prices
-from raftalloc.client.throttle.downgrade import is_unknown_field
 from raftalloc.core.model.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.calendars import format_utc
 from raftalloc.core.model.costs import LIST, LIST_CURRENCIES

@@ -37,6 +37,8 @@ FAILED_START_ANNOTATION: Final = f"{DOMAIN}failed-start"
 QUEUED_ANNOTATION: Final = f"{DOMAIN}queued-after"
 ALLOCATION_ANNOTATION: Final = f"{DOMAIN}allocation-id"
 TOKEN_ANNOTATION: Final = f"{DOMAIN}fencing-token"
+PUBLISHED_NAME: Final = "raftalloc"
+"""The chart's role allows changes only to a ResourceQuota of this name."""
 
 CLUSTER_ATTRIBUTE: Final = node_layers.CLUSTER_ATTRIBUTE
 NAME_ATTRIBUTE: Final = f"{DOMAIN}node"

@@ -22,6 +22,7 @@ from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import RESOURCE_QUOTAS, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
+from raftalloc.integrations.kubernetes.model.naming import PUBLISHED_NAME
 from raftalloc.integrations.kubernetes.quotas import mapping as quota_mapping
 from raftalloc.integrations.kubernetes.quotas.margins import Margins, measure_margins
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
@@ -38,8 +39,6 @@ NAMESPACES: Final = Resource("api/v1", "namespaces")
 OWNER: Final = "raftalloc.io/quota-owner"
 KUBERNETES: Final = "kubernetes"
 RAFTALLOC: Final = "raftalloc"
-PUBLISHED_NAME: Final = "raftalloc"
-"""The chart's role allows changes only to a ResourceQuota of this name."""
 PUBLISHED_LABELS: Final = {"app.kubernetes.io/managed-by": "raftalloc"}
 POLL_SECONDS: Final = 3.0
 _ROOT: Final = "root"

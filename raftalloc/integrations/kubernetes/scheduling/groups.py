@@ -31,9 +31,9 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.model.admission import measure_quota_usage
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod, count_wanted
+from raftalloc.integrations.kubernetes.model.naming import PUBLISHED_NAME
 from raftalloc.integrations.kubernetes.model.pods import parse_time
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
-from raftalloc.integrations.kubernetes.quotas.sync import PUBLISHED_NAME
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
     monotonic,
