@@ -24,7 +24,7 @@ AHEAD_MAX: Final = 256
 
 
 class BudgetWait(NamedTuple):
-    """What a blocked call waits for: the `awaited_budget`, `awaited_bill` and `budget_claim` of its record."""
+    """The wait of a blocked call: the `awaited_budget`, `awaited_bill` and `budget_claim` of its record."""
 
     budget: str
     bill: Vector

@@ -48,7 +48,7 @@ _OBJECT_STREAM_BYTES_MAX: Final = 128 << 10
 
 
 class Attachment(NamedTuple):
-    """What a request shows of one attachment.
+    """The properties of one attachment that are visible in a request.
 
     Attributes:
         most: A bound on its tokens, unless it is an image.
