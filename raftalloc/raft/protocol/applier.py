@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 
 APPLY_SECONDS: Final = 0.02
 """Time spent applying entries in one tick before yielding to the event loop."""
+FAILOVER_APPLY_SECONDS: Final = 0.002
+"""The same for a follower during a failover. It catches up about half as fast meanwhile."""
+FAILOVER_SECONDS: Final = 3.0
+"""The time after an election in which clients find the new leader through the followers."""
 
 
 class Applier:
@@ -57,6 +61,8 @@ class Applier:
         self._unfinished: asyncio.Future[object] | None = None
         self._unfinished_callbacks: list[ResultCallback] = []
         self._yield_at = 0.0
+        self._term: int | None = None
+        self._failover_until = float("-inf")
         self.is_blocked = False
         self.is_installing = False
         self.needed_snapshot_index = 0
@@ -119,13 +125,13 @@ class Applier:
     # Applying
 
     def apply_committed(self) -> None:
-        """Apply committed, durable entries until `APPLY_SECONDS` have passed."""
+        """Apply committed, durable entries for one time slice."""
         if self.is_paused or self._unfinished:
             return
         raft = self._raft
         now = self._host.clock.monotonic
         may_apply = self._host.hooks.may_apply
-        self._yield_at = now() + APPLY_SECONDS
+        self._yield_at = self._end_of_slice(now())
         for index in range(raft.applied_index + 1, self._ready_index() + 1):
             self.is_blocked = not may_apply(index)
             if self.is_blocked:
@@ -137,6 +143,15 @@ class Applier:
                 return
             if now() > self._yield_at:
                 return
+
+    def _end_of_slice(self, now: float) -> float:
+        """Shorten a follower's slices in a failover: each step of a forwarded call waits for one."""
+        raft = self._raft
+        if self._term is not None and self._term != raft.term:
+            self._failover_until = now + FAILOVER_SECONDS
+        self._term = raft.term
+        is_needed = now < self._failover_until and not raft.is_leader
+        return now + (FAILOVER_APPLY_SECONDS if is_needed else APPLY_SECONDS)
 
     def _ready_index(self) -> int:
         """The event store must never hold an entry that the WAL could still lose."""

@@ -1,13 +1,16 @@
 """A replica that has received entries but not applied them is behind, and leads only if it must."""
 
 import asyncio
+from collections import Counter
 from unittest.mock import Mock
 
 import pytest
 
 from raftalloc.errors import Unavailable
+from raftalloc.raft.protocol.applier import FAILOVER_SECONDS
 from raftalloc.service.leader.space_guard import SpaceGuard
 from tests.raft.support.simulated import SimulatedCluster, writing
+from tools.simulation.clock import READING_SECONDS
 from tools.simulation.rng import RandomSource
 from tools.support.waiting import until
 
@@ -166,3 +169,34 @@ def test_leader_low_on_space_transfers_to_the_current_follower(tmp_path, run_vir
             assert leader.leader_id == followers[0]
 
     run_virtual(scenario())
+
+
+@pytest.mark.parametrize(("seconds_since_election", "longest_run"), [(0, 1), (FAILOVER_SECONDS, 7)])
+def test_follower_catches_up_in_short_slices_only_during_a_failover(
+    tmp_path, run_virtual, seconds_since_election, longest_run
+):
+    entries_by_tick = Counter()
+
+    async def scenario():
+        async with writing(SimulatedCluster(tmp_path, 3)) as (cluster, _):
+            leader = await cluster.leader()
+            lagging, current = cluster.others(leader)
+
+            def take_3_ms(replica_id, _index, _entry):
+                if replica_id == lagging:
+                    cluster.clock.readings += round(0.003 / READING_SECONDS)
+                    entries_by_tick[ticks.call_count] += 1
+
+            await asyncio.sleep(FAILOVER_SECONDS)
+            await fall_behind(cluster, lagging)
+            await cluster.stop(leader.replica_id)
+            await cluster.leader([current])
+            await asyncio.sleep(seconds_since_election)
+            driver = cluster.replicas[lagging].driver
+            ticks = driver._tick = Mock(wraps=driver._tick)
+            cluster.on_apply = take_3_ms
+            cluster.resume_applying(lagging)
+            await until(lambda: not cluster.replicas[lagging].is_behind)
+
+    run_virtual(scenario())
+    assert max(entries_by_tick.values()) == longest_run
