@@ -86,6 +86,7 @@ def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
 @pytest.mark.parametrize(
     ("case", "stage"),
     [
+        ("steady", "steady_replicated_paced"),
         ("queue", "queue"),
         ("fan_out", "fan_out_2000"),
         ("surge", "surge_1000"),

@@ -4,6 +4,7 @@
 of the nodes and agents, which saturates nothing, so it omits the release and the ratios.
 `--case` selects from these loads of real managers, on which the release runs its own client:
 
+    steady          500 on a fleet with free capacity: at 10,000 tasks a minute, and then saturated
     queue           1,000 compete for 60 nodes: paced at the release's peak rate, and then saturated
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
@@ -65,11 +66,12 @@ LOADS: Final = {
     "overload": replace(FREE, agents=(AGENTS, 3 * AGENTS), settle_seconds=30),
     "replicated": replace(FREE, replicas=3),
 }
+STEADY: Final = replace(FREE, agents=(500,), rate=10_000 / 60)
 FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
-MANAGER_CASES: Final = ("queue", "fan_out", "surge", "maintenance")
+MANAGER_CASES: Final = ("steady", "queue", "fan_out", "surge", "maintenance")
 CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", "state_machine")
-_WITHOUT_BASELINE: Final = ("paced", "overload", "maintenance")
+_WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
 _BASELINE_PREFIX: Final = "baseline_"
 
 
@@ -143,16 +145,24 @@ async def _measure_managers(
 ) -> dict[str, Results]:
     divisor = 10 if context.quick else 1
     is_baseline = tree != ROOT
+    seconds = LOAD_SECONDS / (5 if context.quick else 1)
+    if case == "steady":
+        stages: dict[str, Results] = {}
+        for name, replicas in ("steady", 1), ("steady_replicated", 3):
+            load = replace(STEADY.divided_by(divisor), replicas=replicas)
+            stages |= await loads.measure_queue(directory / name, tree, load, seconds, name)
+        return stages
     if case == "maintenance":
         load = replace(LOADS["deep"].divided_by(40 if context.quick else 10), replicas=3)
         return await maintenance.measure(directory, load, divisor)
     if case == "queue":
         peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")
-        rate = 0 if is_baseline else peak or QUICK_RATE
+        rate = 0 if is_baseline else peak or 0
+        if context.quick:
+            rate = QUICK_RATE
         # More managers would saturate their own core before the replica's.
         load = replace(LOADS["deep"].divided_by(2 * divisor), rate=rate)
-        seconds = LOAD_SECONDS / (5 if context.quick else 1)
-        return await loads.measure_queue(directory, tree, load, seconds)
+        return await loads.measure_queue(directory, tree, load, seconds, case)
     measure_size = loads.measure_surge if case == "surge" else loads.measure_fan_out
     sizes: tuple[int, ...] = SURGES if case == "surge" else FAN_OUTS
     if context.quick or is_baseline:  # The release needs many minutes for the larger size.
@@ -237,7 +247,7 @@ def _compare_with_targets(figures: Figures) -> None:
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
         figures.relate(label, (NAME, over), [(NAME, under, 1.0)])
-    for stage in "paced", "queue_paced":
+    for stage in "paced", "steady_paced", "steady_replicated_paced", "queue_paced":
         if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
             figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)
 

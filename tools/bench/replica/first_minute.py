@@ -1,4 +1,4 @@
-"""The CPU time and memory of the first minute of `up`, beside release 0.4.0.
+"""The CPU time and memory of the first minute of `up`, beside the last release.
 
 Each case starts three replicas with the README's command, and leaves them idle.
 

@@ -42,7 +42,7 @@ async def deep_queue(running: BenchCluster, tree: Path, load: Load) -> AsyncIter
 async def observe_queue(
     running: BenchCluster, crowd: Crowd, rate: float, seconds: float
 ) -> Results:
-    """Measure a deep queue at `rate` tasks a second, or at 0, saturated."""
+    """Measure the busy workload at `rate` tasks a second, or at 0, saturated."""
     await crowd.pace(rate)
     await asyncio.sleep(seconds / 2)
     warm_up = await crowd.take()
@@ -70,17 +70,17 @@ async def observe_queue(
 
 
 async def measure_queue(
-    directory: Path, tree: Path, load: Load, seconds: float
+    directory: Path, tree: Path, load: Load, seconds: float, name: str
 ) -> dict[str, Results]:
-    """Measure a deep queue at `load.rate`, unless that is 0, and then saturated."""
+    """Measure the busy workload at `load.rate`, unless that is 0, and then saturated."""
     stages = {}
     async with (
         start_replicas(directory, tree, load.replicas) as running,
         deep_queue(running, tree, load) as crowd,
     ):
         if load.rate:
-            stages["queue_paced"] = await observe_queue(running, crowd, load.rate, seconds)
-        stages["queue"] = await observe_queue(running, crowd, 0, seconds)
+            stages[f"{name}_paced"] = await observe_queue(running, crowd, load.rate, seconds)
+        stages[name] = await observe_queue(running, crowd, 0, seconds)
     return stages
 
 

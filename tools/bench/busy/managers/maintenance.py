@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import time
 import urllib.request
 from collections.abc import Awaitable
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -25,6 +27,8 @@ AWAY_SECONDS: Final = 45
 SLOW_DISK_SECONDS: Final = 60
 SYNC_SECONDS: Final = 1
 CLIENTS_IN_OUTAGE: Final = 500
+KILLS: Final = 3
+"""The gap after a kill varies threefold with the connections that clients happen to have open."""
 _SETTLE_SECONDS: Final = 4
 _READY_SECONDS: Final = 300
 
@@ -48,20 +52,22 @@ async def measure(directory: Path, load: Load, divisor: int) -> dict[str, Result
             stages["maintenance"] = {"peak": peak}
             await crowd.pace(peak[0] / 2)
             await asyncio.sleep(_SETTLE_SECONDS)
-            disruptions = {
-                "restart_current": lambda: _restart_in_turn(cluster, 0),
-                "restart_away": lambda: _restart_in_turn(cluster, away_seconds),
-                "kill_current": lambda: _kill_leader(cluster),
-                "kill_lagging": lambda: _kill_leader_during_catch_up(cluster, away_seconds),
-                "slow_disks": lambda: _slow_disks(sync_file, SLOW_DISK_SECONDS / divisor),
-            }
-            for name, disrupt in disruptions.items():
-                stages[name] = await _observe(cluster, crowd, disrupt())
+            observe = partial(_observe, cluster, crowd)
+            stages["restart_current"] = await observe(_restart_in_turn(cluster, 0))
+            stages["restart_away"] = await observe(_restart_in_turn(cluster, away_seconds))
+            current, lagging = [], []
+            for _ in range(math.ceil(KILLS / divisor)):
+                current.append(await observe(_kill_leader(cluster)))
+                lagging.append(await observe(_kill_leader_during_catch_up(cluster, away_seconds)))
+            stages["kill_current"] = _summarize(current)
+            stages["kill_lagging"] = _summarize(lagging)
+            slow_seconds = SLOW_DISK_SECONDS / divisor
+            stages["slow_disks"] = await observe(_slow_disks(sync_file, slow_seconds))
             holders_count = (CLIENTS_IN_OUTAGE - sum(load.agents)) // divisor
             async with open_crowd(cluster, ROOT, holders_count, "idle") as holders:
                 await holders.start("hold", tenant="idle")
                 await holders.wait_until(lambda record: len(record.latencies) == holders_count)
-                stages["kill_all"] = await _observe(cluster, crowd, _kill_all(cluster))
+                stages["kill_all"] = await observe(_kill_all(cluster))
     return stages
 
 
@@ -82,6 +88,16 @@ async def _observe(cluster: LocalCluster, crowd: Crowd, disruption: Awaitable[No
         "errors": (record.errors.total(), "calls"),
         **{f"errors {name}": (count, "calls") for name, count in record.errors.items()},
     }
+
+
+def _summarize(rounds: list[Results]) -> Results:
+    """Return the round with the median gap, with the worst gap and the errors of all rounds."""
+    by_gap = sorted(rounds, key=lambda results: results["gap"])
+    summary = {**by_gap[len(by_gap) // 2], "worst_gap": by_gap[-1]["gap"]}
+    error_names = {name for results in rounds for name in results if name.startswith("errors")}
+    for name in sorted(error_names):
+        summary[name] = sum(results[name][0] for results in rounds if name in results), "calls"
+    return summary
 
 
 async def _restart_in_turn(cluster: LocalCluster, away_seconds: float) -> None:
