@@ -43,6 +43,9 @@ EXTRA_CALL_SECONDS: Final = 0.001
 IDLE_LATENESS_SECONDS: Final = 0.0015
 WAIT_SHARE: Final = 0.8
 """The part of its timeout after which new work is shed. Shedding costs CPU, and waiting does not."""
+RETRY_SPACING_SECONDS: Final = 0.01
+"""Many times the cost of shedding a call, so that retries leave the leader time to serve others."""
+RETRY_AFTER_SECONDS_MAX: Final = 30.0
 
 
 class _Lane:
@@ -51,6 +54,8 @@ class _Lane:
     def __init__(self) -> None:
         self.principals: dict[Waker, str] = {}
         self.arrivals: OrderedDict[Waker, float] = OrderedDict()
+        self.last_retry_at = float("-inf")
+        """The end of the backlog of shed calls, at this rank and above."""
         self._turns: OrderedDict[str, OrderedDict[Waker, bool]] = OrderedDict()
 
     def add(self, waker: Waker, principal: str, has_task: bool, now: float) -> None:
@@ -142,15 +147,24 @@ class Admission:
         """Count a call that waited `seconds` in vain, and return its error."""
         self._on_shed(RANK_NAMES[rank])
         self._lanes[rank].discard(waker)
-        delay = self._retry_after(rank)
+        delay = max(self._queueing_delay(rank), self._schedule_retry(rank))
         return Overloaded(
             f"the leader is saturated, and this {RANK_NAMES[rank]} call did not start within "
             f"{seconds:.2g} s; try again in {delay:.1f} s",
             retry_after=delay,
         )
 
-    def _retry_after(self, rank: int) -> float:
-        """Return the queueing delay: the age of the oldest call that waits at this rank or above."""
+    def _schedule_retry(self, rank: int) -> float:
+        """Put a retry behind those of the calls shed before it, and return its delay."""
+        now = self._clock.monotonic()
+        for lane_rank, lane in self._lanes.items():
+            if lane_rank <= rank:
+                retry_at = max(lane.last_retry_at, now) + RETRY_SPACING_SECONDS
+                lane.last_retry_at = min(retry_at, now + RETRY_AFTER_SECONDS_MAX)
+        return self._lanes[rank].last_retry_at - now
+
+    def _queueing_delay(self, rank: int) -> float:
+        """Return the age of the oldest call that waits at this rank or above."""
         now = self._clock.monotonic()
         lanes = [lane for each, lane in self._lanes.items() if each >= rank]
         oldest = min(next(iter(lane.arrivals.values()), now) for lane in lanes)

@@ -1,6 +1,7 @@
 """A saturated leader starts small writes by priority."""
 
 import asyncio
+import heapq
 
 import pytest
 
@@ -224,6 +225,30 @@ def retry_delays(*shed_times):
 @pytest.mark.parametrize("interval", [1, 9, 35])
 def test_isolated_shed_calls_keep_a_short_retry_delay(interval):
     assert set(retry_delays(*range(0, 3_600, interval))) == {SHORTEST_DELAY}
+
+
+@pytest.mark.parametrize("callers", [500, 1_000, 2_500])
+def test_retry_rate_in_a_lasting_overload_does_not_grow_with_the_callers(callers):
+    clock = SteppedClock()
+    limit = Admission(clock, CommandCost(), on_shed=lambda _: None)
+    started = clock.now
+    retry_times = [started] * callers
+    for _ in range(10_000):
+        clock.now = retry_times[0]
+        heapq.heapreplace(retry_times, clock.now + limit.shed(None, MEDIUM, 1).retry_after)
+    retries_per_second = (10_000 - callers) / (clock.now - started)
+    assert retries_per_second == pytest.approx(100, rel=0.05)
+
+
+def test_backlog_of_retries_spares_higher_ranks_and_ends_within_30_seconds():
+    clock = SteppedClock()
+    limit = Admission(clock, CommandCost(), on_shed=lambda _: None)
+    for _ in range(10_000):
+        limit.shed(None, MEDIUM, 1)
+    assert limit.shed(None, HIGH, 1).retry_after == SHORTEST_DELAY
+    assert limit.shed(None, LOW, 1).retry_after == pytest.approx(30)
+    clock.now += 30
+    assert limit.shed(None, LOW, 1).retry_after == SHORTEST_DELAY
 
 
 @pytest.mark.usefixtures("_no_burst")
