@@ -222,9 +222,10 @@ class ComponentBuilder(BuildContext):
         )
         self.exit_stack.push_async_callback(spending.close)
         if engine.expects_batches:
+            KERNEL_LOADER.preload()
             await KERNEL_LOADER.wait(self.ports.clock)
         elif not engine.state.live_count():  # No holder is waiting to reconnect.
-            KERNEL_LOADER.skip_delay()
+            KERNEL_LOADER.preload()
         await consensus.start()
         await ticker.start()
         event_repair.start()

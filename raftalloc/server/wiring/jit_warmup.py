@@ -40,8 +40,6 @@ COMPILE_AFTER_COMMANDS: Final = 1_000
 """The number of batched commands that shows a use for the kernel."""
 EMBEDDED_DELAY_SECONDS: Final = 60.0
 """A shorter program would end the compiler before it has cached anything."""
-RESTART_DELAY_SECONDS: Final = 30.0
-"""After a restart, the CPU goes first to replay and to the clients that reconnect."""
 _POLL_SECONDS: Final = 0.01
 _NOT_COMPILED: Final = "batches use the slow path until a load needs the fast path compiled"
 
@@ -64,19 +62,22 @@ class KernelLoader:
         self._cache_directory = ""
         self._is_settled = False
         self._commands = 0
-        self._skips_delay = threading.Event()
 
     def start(self) -> None:
-        """Load the kernel if it is cached, after a delay. Only a daemon calls this, at startup."""
+        """Declare that this process is a daemon, which may preload and compile without delay."""
         self._owns_process = True
+
+    def preload(self) -> None:
+        """In a daemon, load the kernel now if it is cached.
+
+        Skip this while clients depend on the replica: the load can stall a busy leader for a second.
+        """
+        if not self._owns_process:
+            return
         if _may_be_cached(Path(self._source)):
-            self._run(self._load_after_delay)
+            self._run(self._load_cached)
         else:
             logger.info(_NOT_COMPILED)
-
-    def skip_delay(self) -> None:
-        """Let the load of `start` begin now."""
-        self._skips_delay.set()
 
     def observe(self, applied: AppliedEntry) -> None:
         """Count an entry's batched commands, and get the kernel once there have been enough."""
@@ -85,16 +86,14 @@ class KernelLoader:
         if runner.is_batch(applied.commands):
             self._commands += max(len(applied.commands), count_requested(applied.commands))
             if self._commands >= COMPILE_AFTER_COMMANDS:
-                self.skip_delay()
                 self._run(self._load_or_compile)
 
     async def wait(self, clock: Clock, seconds: float = WAIT_SECONDS) -> None:
-        """Wait for a load that is delayed or under way.
+        """Wait for a load that is under way.
 
         Call this before catching up on batches: the slow path takes about ten times as long and
         also delays the loader.
         """
-        self.skip_delay()
         deadline = clock.monotonic() + seconds
         while self._thread is not None and self._thread.is_alive() and clock.monotonic() < deadline:
             await clock.sleep(_POLL_SECONDS)
@@ -119,10 +118,6 @@ class KernelLoader:
 
         self._thread = threading.Thread(target=run, name="kernel", daemon=True)
         self._thread.start()
-
-    def _load_after_delay(self) -> None:
-        self._skips_delay.wait(RESTART_DELAY_SECONDS)
-        self._load_cached()
 
     def _load_cached(self) -> None:
         """Raise `NotCompiled` on a miss, or another exception if no cache can be used."""

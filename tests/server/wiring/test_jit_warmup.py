@@ -85,6 +85,7 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     loaders = [build_loader(source, loads) for _ in range(3)]
     for loader in loaders:
         loader.start()
+        loader.preload()
         for _ in range(COMPILE_AFTER_COMMANDS):
             loader.observe(entry(1))
     run(settle(*loaders), 160)
@@ -98,24 +99,26 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
 
     restarted = build_loader(source, loads)
     restarted.start()
+    restarted.preload()
     run(settle(restarted), 160)
     assert len(loads) == 4, "a later start finds the cache"
 
 
-@pytest.mark.parametrize("trigger", ["batches", "idle", "time"])
-def test_cached_kernel_loads_after_a_delay_or_on_demand(run, source, monkeypatch, trigger):
+@pytest.mark.parametrize("trigger", ["batches", "idle"])
+def test_cached_kernel_loads_only_on_demand(run, source, monkeypatch, trigger):
     loaded = threading.Event()
     monkeypatch.setattr(jit_warmup, "_may_be_cached", lambda _: True)
     monkeypatch.setattr(jit_warmup, "load_cached", lambda *_: loaded.set())
-    monkeypatch.setattr(jit_warmup, "RESTART_DELAY_SECONDS", 0.01 if trigger == "time" else 600)
     loader = build_loader(source, [])
     loader.start()
-    if trigger != "time":
-        assert not loaded.wait(0.1)
+    for _ in range(COMPILE_AFTER_COMMANDS):
+        loader.observe(entry(1))
+    run(settle(loader), 160)
+    assert not loaded.is_set()
     if trigger == "batches":
         loader.observe(entry(COMPILE_AFTER_COMMANDS))
     if trigger == "idle":
-        loader.skip_delay()
+        loader.preload()
     assert loaded.wait(60)
     run(settle(loader), 160)
 
