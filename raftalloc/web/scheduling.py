@@ -63,9 +63,16 @@ async def estimate_pending(client: Client, arguments: Arguments) -> queue_pb2.Li
     """Return `list_pending` with start estimates, asking again while a long forecast runs."""
     for _ in range(ESTIMATE_CALLS_MAX):
         page = await list_pending(client, dict(arguments))
-        if {row.request.estimate.unknown for row in page.rows} != {"NOT_READY"}:
+        if not page.rows or not all(_is_being_estimated(row.request) for row in page.rows):
             break
     return page
+
+
+def _is_being_estimated(request: types_pb2.Allocation) -> bool:
+    """Behind work without a duration, the forecast has no start, and only the slower range has one."""
+    estimate = request.estimate
+    has_start = estimate.start_ms or estimate.likely.median_ms
+    return not has_start and "NOT_READY" in (estimate.unknown, estimate.likely.unknown)
 
 
 async def explain_pending(client: Client, arguments: Arguments) -> dict[int, object]:
