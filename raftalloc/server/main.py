@@ -140,7 +140,7 @@ async def serve(
         return
     heap_growth = pace_garbage_collection(_HEAP_GROWTH_MAX)
     connections_max = raise_descriptor_limit()
-    KERNEL_LOADER.start()
+    KERNEL_LOADER.mark_daemon()
     running = await open_replica(
         config, replica.replica_id, ports=ports, directory=directory, on_fatal=_exit_on_fatal
     )

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 APPLY_SECONDS: Final = 0.02
 """Time spent applying entries in one tick before yielding to the event loop."""
 FAILOVER_APPLY_SECONDS: Final = 0.002
-"""The same for a follower during a failover. It catches up about half as fast meanwhile."""
+"""The same for a follower during a failover. It catches up more slowly meanwhile."""
 FAILOVER_SECONDS: Final = 3.0
 """The time after an election in which clients find the new leader through the followers."""
 
@@ -150,8 +150,8 @@ class Applier:
         if self._term is not None and self._term != raft.term:
             self._failover_until = now + FAILOVER_SECONDS
         self._term = raft.term
-        is_needed = now < self._failover_until and not raft.is_leader
-        return now + (FAILOVER_APPLY_SECONDS if is_needed else APPLY_SECONDS)
+        is_forwarding = now < self._failover_until and not raft.is_leader
+        return now + (FAILOVER_APPLY_SECONDS if is_forwarding else APPLY_SECONDS)
 
     def _ready_index(self) -> int:
         """The event store must never hold an entry that the WAL could still lose."""

@@ -63,7 +63,7 @@ class KernelLoader:
         self._is_settled = False
         self._commands = 0
 
-    def start(self) -> None:
+    def mark_daemon(self) -> None:
         """Declare that this process is a daemon, which may preload and compile without delay."""
         self._owns_process = True
 

@@ -84,7 +84,7 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     loads = []
     loaders = [build_loader(source, loads) for _ in range(3)]
     for loader in loaders:
-        loader.start()
+        loader.mark_daemon()
         loader.preload()
         for _ in range(COMPILE_AFTER_COMMANDS):
             loader.observe(entry(1))
@@ -98,7 +98,7 @@ def test_only_a_load_compiles_and_only_once(run, source, monkeypatch, is_read_on
     assert loads == [True] * 3
 
     restarted = build_loader(source, loads)
-    restarted.start()
+    restarted.mark_daemon()
     restarted.preload()
     run(settle(restarted), 160)
     assert len(loads) == 4, "a later start finds the cache"
@@ -110,7 +110,7 @@ def test_cached_kernel_loads_only_on_demand(run, source, monkeypatch, trigger):
     monkeypatch.setattr(jit_warmup, "_may_be_cached", lambda _: True)
     monkeypatch.setattr(jit_warmup, "load_cached", lambda *_: loaded.set())
     loader = build_loader(source, [])
-    loader.start()
+    loader.mark_daemon()
     for _ in range(COMPILE_AFTER_COMMANDS):
         loader.observe(entry(1))
     run(settle(loader), 160)
@@ -132,7 +132,7 @@ def test_compiler_that_caches_nothing_leaves_the_slow_path(run, source, exit_cod
         raise jit_warmup.NotCompiled
 
     loader = KernelLoader(load, ["-c", f"raise SystemExit({exit_code})"], str(source))
-    loader.start()
+    loader.mark_daemon()
     loader.observe(entry(COMPILE_AFTER_COMMANDS))
     run(settle(loader), 160)
     assert uncached == []

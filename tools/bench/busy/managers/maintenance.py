@@ -28,7 +28,7 @@ SLOW_DISK_SECONDS: Final = 60
 SYNC_SECONDS: Final = 1
 CLIENTS_IN_OUTAGE: Final = 500
 KILLS: Final = 3
-"""The gap after a kill varies threefold with the connections that clients happen to have open."""
+"""The gap after a kill varies too much for one sample."""
 _SETTLE_SECONDS: Final = 4
 _READY_SECONDS: Final = 300
 
