@@ -26,13 +26,15 @@ if TYPE_CHECKING:
     from raftalloc.server.wiring.replica import RunningReplica
 
 CALLERS = 8
-CALLS = 30
+MIN_CALLS = 30
+MIN_CUTS = 3
 
 
 class Outcomes:
     """The outcomes that callers saw: applied (with allocation ids), not applied, or unknown."""
 
     def __init__(self) -> None:
+        self.calls = 0
         self.applied: dict[str, tuple[int, ...]] = {}
         self.not_applied: list[str] = []
         self.unknown: list[str] = []
@@ -41,6 +43,7 @@ class Outcomes:
         request = allocator_pb2.AllocateRequest(
             agent_id="a", workflow_id=name, resources={"cpu": 1}, count=2
         )
+        self.calls += 1
         try:
             response = await client.allocator.allocate(request, timeout=timeout)
         except OutcomeUnknown:
@@ -104,11 +107,19 @@ def test_reported_outcomes_match_the_log(run, tmp_path, free_ports):
             for proxy, losses in proxies:
                 proxy.losses = losses
 
+            def lost_enough() -> bool:
+                requests = sum(proxy.cuts["requests"] for proxy, _ in proxies)
+                responses = sum(proxy.cuts["responses"] for proxy, _ in proxies)
+                return min(requests, responses) >= MIN_CUTS and client.faults > 10
+
             async def caller(number: int) -> None:
-                for step in range(CALLS):
+                step = 0
+                # Concurrent calls share messages, so a fixed number of them may meet no fault.
+                while step < MIN_CALLS or not lost_enough():
                     # A short timeout may leave the outcome unknown.
                     timeout = 0.03 if step % 8 == 7 else 30.0
                     await outcomes.allocate(client, f"w-{number}-{step}", timeout)
+                    step += 1
 
             await asyncio.gather(*map(caller, range(CALLERS)))
             for proxy, _ in proxies:
@@ -117,15 +128,12 @@ def test_reported_outcomes_match_the_log(run, tmp_path, free_ports):
             await until(lambda: len({each._engine.index for each in replicas}) == 1)
             log = await granted(replicas[0])
         _compare(outcomes, log)
-        lost = {kind: sum(proxy.cuts[kind] for proxy, _ in proxies) for kind in proxies[0][0].cuts}
-        assert min(lost["requests"], lost["responses"]) > 0, lost
-        assert client.faults > 10
 
     run(scenario(), timeout=110)
 
 
 def _compare(outcomes: Outcomes, log: dict[str, list[int]]) -> None:
-    total = CALLERS * CALLS + 1
+    total = outcomes.calls
     assert len(outcomes.applied) + len(outcomes.not_applied) + len(outcomes.unknown) == total
     assert len(outcomes.applied) > total * 0.8, "calls with long timeouts should succeed"
     for name, ids in outcomes.applied.items():
