@@ -45,6 +45,8 @@ REPLAY_COST_MAX: Final = 400_000
 """Replay cost that triggers a snapshot, in batched commands: one or two seconds of work."""
 SLOW_COMMAND_COST: Final = 50
 """Cost of a slow-path command, or of starting a fast-path run, in batched commands (0.25 ms)."""
+SLOW_ENTRY_COST: Final = 150
+"""Fixed cost of folding an entry, in batched commands (0.75 ms). Separate callers rarely share one."""
 SLOW_MEMBER_COST: Final = 8
 """Cost of each additional allocation in a slow-path grant, in batched commands (0.04 ms)."""
 ALLOCATIONS_PER_COST_UNIT: Final = 8
@@ -67,7 +69,7 @@ class ReplayCost:
 
     def add(self, applied: machine.ApplyResult) -> None:
         """Add the cost of an entry, which may mix fast-path and slow-path commands."""
-        self.add_settle_events(applied.events)
+        self.add_entry_overhead(applied.events)
         outcomes = applied.outcomes
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
             if isinstance(part, OutcomeColumns):
@@ -80,11 +82,12 @@ class ReplayCost:
         """Add slow-path work. `members` counts the job array members after the first."""
         self._cost += commands * SLOW_COMMAND_COST + members * SLOW_MEMBER_COST
 
-    def add_settle_events(self, events: Sequence[EventRecord]) -> None:
-        """Add events that no command caused. A single `Tick` can end thousands of allocations."""
+    def add_entry_overhead(self, events: Sequence[EventRecord]) -> None:
+        """Add the work that no command caused. A single `Tick` can end thousands of allocations."""
         if isinstance(events, EventColumns):
             self._cost += int(np.count_nonzero(events.causes == SETTLED))
         else:
+            self._cost += SLOW_ENTRY_COST
             self.add_slow_path(0, [record.cause for record in events].count(SETTLED))
 
     def needs_snapshot(self, live: int) -> bool:
@@ -115,7 +118,7 @@ class Replayer:
         if entry is not None and batch_size and self._try_load_kernel(batch_size):
             self.cost.add(_decide_and_compare(self.state, entry, block))
         else:
-            self.cost.add_settle_events(_apply_events(self.state, block))
+            self.cost.add_entry_overhead(_apply_events(self.state, block))
             self.cost.add_slow_path(len(commands), size - len(commands))
         self.chain = block.chain
 

@@ -199,12 +199,12 @@ def test_replica_with_many_recent_batches_expects_more(run: Run, monkeypatch, to
     run(scenario())
 
 
-@pytest.mark.parametrize(("together", "entries"), [(BATCH_SIZE, 4), (1, 6)])
+@pytest.mark.parametrize(("together", "entries"), [(BATCH_SIZE, 4), (1, 2)])
 def test_a_snapshot_is_written_before_a_restart_would_take_long(
     run: Run, monkeypatch: pytest.MonkeyPatch, together: int, entries: int
 ):
     async def scenario() -> None:
-        monkeypatch.setattr(replay, "REPLAY_COST_MAX", 390)
+        monkeypatch.setattr(replay, "REPLAY_COST_MAX", 540)
         monkeypatch.setattr(replay, "ALLOCATIONS_PER_COST_UNIT", 1_000)
         store = MemoryStore()
         replica = await Replica(store).open()
@@ -227,7 +227,7 @@ def test_a_snapshot_is_written_before_a_restart_would_take_long(
         run(scenario())
 
 
-@pytest.mark.parametrize(("tail", "snapshots", "decided"), [(700, [3], []), (10_000, [], [2, 3])])
+@pytest.mark.parametrize(("tail", "snapshots", "decided"), [(850, [3], []), (10_000, [], [2, 3])])
 def test_mass_expiry_is_replayed_as_a_batch(
     run: Run, monkeypatch: pytest.MonkeyPatch, tail: int, snapshots: list[int], decided: list[int]
 ):
