@@ -11,12 +11,19 @@ from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.settle_loops import REQUEUED, budgeted_reservation
 from tests.marks import campaign, heavy_after_first
 from tools.statemachine.replicas import COMMANDS_PER_SEED, Replicas, run_seed
+from tools.statemachine.runner import try_seeds
 from tools.statemachine.workload import GENERATORS
 
 
 @pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=6, long=400))))
 def test_random_commands_pass_every_check(seed):
     assert run_seed(seed) >= COMMANDS_PER_SEED
+
+
+@pytest.mark.heavy
+def test_parallel_seeds_give_the_serial_results_in_order():
+    results = try_seeds(range(2), jobs=2, with_trace=False)
+    assert [result.commands for result in results] == [run_seed(0), run_seed(1)]
 
 
 def test_command_without_a_generator_fails(monkeypatch):
