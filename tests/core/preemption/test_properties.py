@@ -174,7 +174,8 @@ def check_reclaim_against_brute_force(seed):
     request_id = harness.submit(request).subject
     harness.tick_after()
     started = min(harness.started(request_id), 1 if request.gang else count)
-    assert started or not harness.notified(), seed
+    preemptors = {each.preemptor for each in harness.events(Preempting)}  # A drain may be one.
+    assert started or request_id not in preemptors, seed
     others = [each for each in holders if each.agent_type != "a"]
     for size in range(len(others) + 1) if harness.started(request_id) < count else ():
         for ended in combinations(others, size):
