@@ -46,7 +46,7 @@ REPLAY_COST_MAX: Final = 400_000
 SLOW_COMMAND_COST: Final = 50
 """Cost of a slow-path command, or of starting a fast-path run, in batched commands (0.25 ms)."""
 SLOW_ENTRY_COST: Final = 150
-"""Fixed cost of folding an entry, in batched commands (0.75 ms). Separate callers rarely share one."""
+"""Fixed cost of a slow-path entry, apart from its commands, in batched commands (0.75 ms)."""
 SLOW_MEMBER_COST: Final = 8
 """Cost of each additional allocation in a slow-path grant, in batched commands (0.04 ms)."""
 ALLOCATIONS_PER_COST_UNIT: Final = 8

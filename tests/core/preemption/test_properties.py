@@ -171,11 +171,11 @@ def check_reclaim_against_brute_force(seed):
     holders, snapshot = live_grants(harness), encode_state(harness.state)
     if usage(holders, "a") + count * dict(request.demand)[kind] > nominal["a"]:
         return False
+    drain_victims = harness.notified()
     request_id = harness.submit(request).subject
     harness.tick_after()
     started = min(harness.started(request_id), 1 if request.gang else count)
-    preemptors = {each.preemptor for each in harness.events(Preempting)}  # A drain may be one.
-    assert started or request_id not in preemptors, seed
+    assert started or harness.notified() == drain_victims, seed
     others = [each for each in holders if each.agent_type != "a"]
     for size in range(len(others) + 1) if harness.started(request_id) < count else ():
         for ended in combinations(others, size):
