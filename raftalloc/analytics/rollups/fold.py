@@ -108,6 +108,7 @@ class Fold:
         self.facts = Facts(self.names)
         self._batches = [EventBatch(each) for each in _BATCHED]
         self._resizes: list[tuple[int, Resized]] = []
+        self._detachments: list[tuple[int, Detached]] = []
         self._batch_events = self._batch_blocks = 0
         self._names_limit = _SPARE_NAMES
         if checkpoint:
@@ -298,6 +299,9 @@ class Fold:
             if self.guessing_until:
                 queued_ms = events.times - events.numbers("waited_ms")
                 self._note_missed(events.times[queued_ms < self.complete_from_ms])
+        for at_ms, detached in self._detachments:
+            self.allocations.detach(detached, at_ms)
+        self._detachments = []
         if renewals.count:
             self.allocations.renew(renewals.decoder(self.names))
         if ends.count and self.allocations.migrations.originals:
@@ -355,8 +359,8 @@ class Fold:
                 self.allocations.victims.discard(event.allocation_id)
             case Resized():
                 self._resizes.append((at_ms, event))
-            case Detached():
-                self.allocations.detach(event, at_ms)
+            case Detached():  # Its grant may be in the same entry, and so not yet applied.
+                self._detachments.append((at_ms, event))
             case RulesSwitched():
                 migrations = self.allocations.migrations
                 migrations.set_rules(event.version)

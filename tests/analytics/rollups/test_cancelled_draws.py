@@ -32,3 +32,11 @@ def test_owner_pays_for_the_grace_period_and_a_sharer_for_continuing(
     )
     assert {path[-1]: total for path, total in billed.items()} == {payer: 4 * seconds * SECOND}
     assert_balanced(harness.history, SECOND, 2 * MINUTE)
+
+
+def test_sharer_pays_for_a_draw_that_is_granted_in_the_cancelling_entry():
+    shared = reserve("owner", cpu=8, start_ms=0, duration_ms=HOUR, shared_with=("a",))
+    harness = Harness(node("n", cpu=8), quota("a"), shared)
+    harness.submit_at(MINUTE, allocate(cpu=4), CancelReservation(1))
+    billed = totals(Reader(fold_log(harness.history), 2 * MINUTE), "allocated", PATH)
+    assert {path[-1]: total for path, total in billed.items()} == {"a": 4 * MINUTE}
