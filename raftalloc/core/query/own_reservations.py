@@ -9,6 +9,7 @@ from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.query.draw_prediction import predict_named
 from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.scheduler.reservations.draws import named_draws
 from raftalloc.core.state.reservations.access import may_draw
@@ -45,5 +46,6 @@ def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
     draw = replace(queued, request_id=state.next_id, reservation_id=reservation_id)
     if not isinstance(compile_request(state, draw), Demand):
         return False
-    plan = named_draws.plan_in_turn(state, named_draws.mark_fleet_need(state, draw))
+    draw = named_draws.mark_fleet_need(state, draw)
+    plan = predict_named(state, draw, replaced_id=queued.request_id)
     return not isinstance(plan, Rejection)

@@ -105,7 +105,7 @@ def can_start(state: State, queued: Queued) -> bool:
     """Return whether the fleet has what a pending request needs of it, for a draw or otherwise."""
     for group, option in _drawable(state, queued):
         part = _build_waiting_part(state, group, option)
-        if part and (_place(state, group, queued, part) or find_fallback(state, group, option)):
+        if part and (_place(state, group, queued, part, ()) or find_fallback(state, group, option)):
             return True
     if queued.reservation_id:
         return False
@@ -319,11 +319,17 @@ def find_fallback(state: State, group: Group, queued: Queued) -> tuple[Queued, P
 
 
 def plan_mixed(
-    state: State, group: Group, queued: Queued, fewest: int, most: int
+    state: State,
+    group: Group,
+    queued: Queued,
+    fewest: int,
+    most: int,
+    extra_starts: tuple[PlannedStart, ...] = (),
 ) -> DrawPlan | FleetPart | None:
     """Plan between `fewest` and `most` members of a draw with unreserved kinds, to start together now.
 
     Return None if the reserved kinds do not suffice. Return the fleet part if that is blocked.
+    `extra_starts` are plans to respect in addition to those in the state.
     """
     reserved_request, rest = split_request(state, largest_amounts(group), queued)
     assert rest is not None, "the draw has no unreserved kinds"
@@ -340,7 +346,7 @@ def plan_mixed(
                 return None
             most = len(ids)
         part = _starting_together(part, fewest, most)
-        placements = _place(state, group, queued, part)
+        placements = _place(state, group, queued, part, extra_starts)
         if not placements:
             return part
         if not part.node_limits:
@@ -361,11 +367,17 @@ def _starting_together(part: FleetPart, fewest: int, most: int) -> FleetPart:
     return replace(part, count=most, gang=most > 1, terms=terms)
 
 
-def _place(state: State, group: Group, queued: Queued, part: FleetPart) -> list[Placement]:
+def _place(
+    state: State,
+    group: Group,
+    queued: Queued,
+    part: FleetPart,
+    extra_starts: tuple[PlannedStart, ...],
+) -> list[Placement]:
     """Place a fleet part now, around the plans that rank ahead of `queued`. Return nothing if it is blocked."""
     demand = _compile(state, part)
     for run in _runs(state, group, part):
-        result = try_start(state, run, demand, ranked_as=queued)
+        result = try_start(state, run, demand, extra_starts, ranked_as=queued)
         if not (isinstance(result, Blocked) or _check_burst(state, run, demand, result)):
             return result
     return []
@@ -381,16 +393,22 @@ def _check_burst(
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
-def explain_blocked(state: State, group: Group, queued: Queued, part: FleetPart) -> Rejection:
+def explain_blocked(
+    state: State,
+    group: Group,
+    queued: Queued,
+    part: FleetPart,
+    extra_starts: tuple[PlannedStart, ...] = (),
+) -> Rejection:
     """Return why `plan_mixed` could not place a fleet part."""
     demand = _compile(state, part)
     run = next(_runs(state, group, part))
-    result = try_start(state, run, demand, ranked_as=queued)
+    result = try_start(state, run, demand, extra_starts, ranked_as=queued)
     if not isinstance(result, Blocked):
         burst = _check_burst(state, run, demand, result)
         assert burst is not None, "`_place` has refused the same placements"
         return burst
-    if held := check_held(state, run, demand):
+    if held := check_held(state, run, demand, extra_starts):
         return held
     if result.reason != CAPACITY or not part.node_limits:
         return build_rejection(state, demand, result)
