@@ -176,8 +176,14 @@ def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:
     chain = tuple(rows.tolist())
     known = state.caches.shares.chain_positions
     if chain not in known:
-        known[chain] = max((_positions(state, row) for row in chain), key=len)
+        # By length, a group's own work ties with its child, which then may not be the sole holder.
+        depth = _depth if state.rules.contended_order else len
+        known[chain] = max((_positions(state, row) for row in chain), key=depth)
     return _without_shared_group(state, known[chain], kind)
+
+
+def _depth(positions: tuple[int, ...]) -> int:
+    return sum(row >= 0 for row in positions)
 
 
 def _holding_all(

@@ -21,7 +21,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare.agents import takes_turns
-from raftalloc.core.fairshare.hierarchy import top_rows
+from raftalloc.core.fairshare.hierarchy import DEFAULT_ROW, top_rows
 from raftalloc.core.fairshare.nominal_fit import FULL, Requests, nominal_amounts
 from raftalloc.core.fairshare.rules5 import DominantKinds
 from raftalloc.core.fairshare.short_kinds import ShortKinds
@@ -156,6 +156,10 @@ def _climb(state: State, rows: Column) -> Iterator[tuple[Column, Column]]:
     parents = np.array(state.quotas.parents)
     competes = np.ones(len(parents), np.bool_)
     competes[list(top_rows(state))] = False
+    if state.rules.contended_order and not competes[DEFAULT_ROW]:
+        # Step over `default`, which may have been moved below a quota with a nominal.
+        parents[parents == DEFAULT_ROW] = parents[DEFAULT_ROW]
+        rows = np.where(rows == DEFAULT_ROW, parents[DEFAULT_ROW], rows)
     requests = np.arange(len(rows))
     while (is_left := competes[rows]).any():
         requests, rows = requests[is_left], rows[is_left]

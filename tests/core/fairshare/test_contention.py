@@ -54,6 +54,26 @@ def test_draw_is_within_the_nominal_that_its_reservation_holds():
     assert order(harness) == ["a", "b"]
 
 
+# Nested quotas
+
+
+@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 500_000), (RULES_6, 0)])
+def test_kind_that_only_one_member_holds_costs_it_no_share_from_rules_6(rules, expected):
+    harness = Harness(node("n", cpu=8, disk=8), team("org"), team("a", "org"), rules=rules)
+    harness.submit(job("a", disk=4), job("b", cpu=1))
+    assert share(harness, "a") == expected
+    harness.submit(c.SwitchRules(RULES_6))
+    assert share(harness, "a") == 0
+
+
+@pytest.mark.parametrize(("rules", "first"), [(RULES_5, "b"), (RULES_6, "a")])
+def test_nominal_above_default_covers_its_members_from_rules_6(rules, first):
+    teams = team("org", cpu=4), team("default", "org"), team("b"), team("x")
+    harness = Harness(node("n", cpu=8), *teams, job("x", cpu=8), rules=rules)
+    harness.submit(job("b", cpu=2), job("a", cpu=2))
+    assert order(harness)[0] == first
+
+
 # Short kinds
 
 
