@@ -14,6 +14,8 @@ request counts as already charged.
 A side remains an owner if it also requests kinds of which it has no nominal quota, such as memory
 beside its GPUs. The exception is a kind that the request lacks and another quota owns. Otherwise the
 owner of the CPUs and the owner of the GPUs, each needing both, would preempt each other forever.
+Three requests can do so in a ring, each lacking only what it owns. So from rules 6, a victim whose
+preemptor has been preempted in turn counts as lacking all its kinds, until that one runs again.
 
 `fairshare.borrowers` computes a side's share: its borrowing relative to its weight.
 
@@ -26,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
@@ -92,6 +95,7 @@ class VictimPolicy:
     ) -> None:
         self._state = state
         self._priority = queued.priority
+        self._preemptor_id = queued.behind
         self._mode = mode
         self._grade = preemptor_grade(queued)
         self._quota = state.quotas.charged_row(queued.agent_type)
@@ -283,6 +287,17 @@ class VictimPolicy:
                 owned.append(kind)
             elif nominal[side_row, kind]:
                 return []  # The request exceeds its side's nominal quota.
-            elif kind in scarce and nominal[:, kind].any():
+            elif (kind in scarce or self._is_preemptor_requeued) and nominal[:, kind].any():
                 return []  # It competes for a kind that only others own.
         return owned
+
+    @cached_property
+    def _is_preemptor_requeued(self) -> bool:
+        """Whether the request is a victim of work that now waits as a victim itself."""
+        if self._preemptor_id <= 0 or not self._state.rules.prompted_searches:
+            return False
+        queue = self._state.queue
+        fields = queue.columns.fields()
+        work.spend(5 + len(fields.behind) // 100)
+        victims = work.counted(fields.request_id[fields.behind > 0].tolist(), 1)
+        return any(queue.requests[each].queued.again_of == self._preemptor_id for each in victims)

@@ -103,7 +103,9 @@ def _request(rng: RandomSource, name: str) -> Allocate:
 
 
 @pytest.mark.parametrize(
-    "seed", [15_159, 22_441, 23_822], ids=["two_teams", "three_teams", "lender_becomes_borrower"]
+    "seed",
+    [15_159, 22_441, 23_822, 3_691],
+    ids=["two_teams", "three_teams", "lender_becomes_borrower", "ring"],
 )
 def test_former_cycle_terminates(seed):
     assert_no_cycle(run_until_stable(seed))
