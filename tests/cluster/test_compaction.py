@@ -88,7 +88,7 @@ def test_lagging_replica_catches_up_from_a_snapshot(tmp_path, run):
             await cluster.stop()
             for replica_id in cluster.replica_ids:
                 log = inspect_log(find_log_directory(str(tmp_path / "data" / replica_id)))
-                assert log.last_index > 300
+                assert log.last_index >= found.index
                 assert log.first_index > 1
                 assert log.segments <= 6, (
                     "whole segments are dropped: how many entries fill one varies"

@@ -1,6 +1,8 @@
 """A single-replica cluster in a directory, driven through the entry points that every release has."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from contextlib import chdir, contextmanager
@@ -31,12 +33,15 @@ class Deployment:
     def running(self):
         program = [sys.executable, "-c", "from raftalloc.server.start import main; main()"]
         arguments = ["--config", "cluster.toml", "--replica", "n1"]
-        with subprocess.Popen([*program, *arguments], cwd=self.directory) as process:
+        with subprocess.Popen(
+            [*program, *arguments], cwd=self.directory, process_group=0
+        ) as process:
             try:
                 yield
             finally:
                 # Crash, so that the next start has to recover from the write-ahead logs.
-                process.kill()
+                # Its workers must die too, or they would still change the files.
+                os.killpg(process.pid, signal.SIGKILL)
 
     def invoke(self, command, exit_code=0):
         with chdir(self.directory):

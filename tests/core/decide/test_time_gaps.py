@@ -45,7 +45,9 @@ def test_budgets_reports_and_a_plain_sum_agree(seed):
     jobs, spans = [], []
     for _ in range(10):
         start_ms, cpu, duration_ms = harness.now_ms, rng.randint(1, 9), rng.choice((0, HOUR, DAY))
-        harness.submit(allocate("a", cpu=cpu, duration_ms=duration_ms))
+        # At a lower priority, it could be kept from delaying the pending request.
+        job = allocate("a", cpu=cpu, duration_ms=duration_ms, priority=commands.HIGH)
+        assert harness.submit(job).rejection is None
         jobs.append((cpu, start_ms + (duration_ms or 99 * DAY)))
         gap_ms, kind = rng.randrange(MINUTE, 2 * DAY), rng.choice(("outage", "step", "restore"))
         if kind == "restore":

@@ -4,7 +4,7 @@ from raftalloc.core.model import commands, events, rejections
 from raftalloc.core.model.commands import CommandEnvelope
 from tests.core.oracle import admission
 from tests.core.oracle.quota_spec import agent_limits_of, over_counts
-from tests.core.oracle.reference import Request, World
+from tests.core.oracle.reference import Request, Reservation, World
 
 IDEMPOTENCY_CODES = (rejections.KEY_EXPIRED, rejections.KEY_REUSED, rejections.KEYS_EXHAUSTED)
 
@@ -24,7 +24,7 @@ def check_rejection(world: World, event: events.Refused, envelope: CommandEnvelo
         case commands.Allocate():
             _check_draw(world, code, command, envelope.origin.principal)
         case commands.Reserve():
-            _check_booking(world, code, command)
+            _check_booking(world, code, event.field, command)
         case commands.DelegateBudget():
             if not admission.budget_may_be_committed(world, command.agent_type, command.amounts):
                 world.check_delegation_rejection(code, command)
@@ -100,7 +100,7 @@ def _check_draw(world: World, code: str, command: commands.Allocate, principal: 
     elif code == rejections.NO_CAPACITY:
         assert _is_kept_for_a_draw(world, command.reservation_id)
     elif code == rejections.UNSATISFIABLE:
-        assert not admission.matches(world, reservation.made.node_id, command.constraints)
+        assert not _suppliers_match(world, reservation, command)
     elif code == rejections.QUOTA_EXCEEDED:
         chain = world.chain(reservation.made.agent_type)
         has_claims = any(plan.held for plan in world.plans.values())
@@ -136,11 +136,16 @@ def check_waiting_draw(world: World, queued: events.Queued) -> None:
             < amount * members
             for kind, amount in queued.demand
         )
-        or (made.node_id and not admission.matches(world, made.node_id, queued.constraints))
+        or not _suppliers_match(world, reservation, queued)
         or any(plan.held for plan in world.plans.values())
         or over_counts(world, Request.of(queued), chain, members)
         or any(quota in chain and each.kind in rows for quota, each in world.budgets())
     ), f"draw {queued.request_id} is pending but fits"
+
+
+def _suppliers_match(world: World, reservation: Reservation, source: admission.Source) -> bool:
+    suppliers = (reservation.supplier(kind) for kind, _ in source.demand)
+    return all(Request.of(source).matches(world.rows[each]) for each in suppliers if each)
 
 
 def _exceeds(source: admission.Source, amounts) -> bool:
@@ -157,10 +162,13 @@ def _is_kept_for_a_draw(world: World, reservation_id: int) -> bool:
     )
 
 
-def _check_booking(world: World, code: str, command: commands.Reserve) -> None:
+def _check_booking(world: World, code: str, field: str, command: commands.Reserve) -> None:
     window = Request.of(command), command.start_ms, command.start_ms + command.duration_ms
     if code == rejections.WINDOW_PAST:
         assert command.start_ms < world.now_ms
+    elif code == rejections.QUOTA_EXCEEDED and field == rejections.HELD_FOR:
+        assert admission.has_quota_rules(world, command.agent_type)
+        assert world.waits_above(command) or world.plans
     elif code == rejections.QUOTA_EXCEEDED:
         has_agent_limits = agent_limits_of(world, world.chain(command.agent_type))
         assert world.window_over_quota(*window) or world.plans or has_agent_limits

@@ -43,11 +43,12 @@ def simulate(
 @pytest.mark.heavy
 def test_short_runs_exercise_every_client_without_violations():
     start, seeds = campaign(short=(13, 10), long=(0, 23))  # Both ranges include every client.
-    code, report, output = simulate("--start", str(start), "--seeds", str(seeds), "--seconds", "6")
+    seconds = campaign(short=6, long=12)
+    code, report, output = simulate(f"--start={start}", f"--seeds={seeds}", f"--seconds={seconds}")
     assert report["violations"] == [], output
     assert code == 0
     assert report["seeds"] == seeds
-    assert report["simulated_seconds"] > 6 * seeds
+    assert report["simulated_seconds"] > seconds * seeds
     assert report["counts"]["answered"] > 25 * seeds, "the faults blocked almost every request"
     assert report["counts"]["read"] > 25 * seeds
     assert report["counts"]["migrate"] > 2.5 * seeds

@@ -46,6 +46,11 @@ def members_on_empty_fleet(harness, requests):
     return [each.count if each.status == GRANTED else 0 for each in outcomes]
 
 
+def is_overtaken(harness, request, request_id):
+    later = (grant for grant in harness.events(Granted) if grant.request_id > request_id)
+    return any(kind in dict(request.demand) for grant in later for kind, _ in grant.demand)
+
+
 def check_against_brute_force(seed, replicas=None):
     """Return whether a request that could start had to wait until it was overdue."""
     rng = Random(seed)
@@ -101,6 +106,7 @@ def check_against_brute_force(seed, replicas=None):
     ids = [harness.submit(each).subject for each in requests]
     pending = rng.choice(([0], [HOUR], [0, HOUR]))
     overdue_step, had_to_wait = commands.CRITICAL + 1 - large.priority, False
+    was_overtaken = False
     for step in range(1, overdue_step + 4 * RUN_STEPS):
         schedule_releases(step - 1)
         harness.tick_after(STEP_MS)
@@ -112,6 +118,10 @@ def check_against_brute_force(seed, replicas=None):
         covers_bucket = harness.state.queue.settings.order == commands.FIFO and not may_end_early
         if sum(map(harness.started, ids)) >= (sum(expected) if covers_bucket else 1):
             return had_to_wait
+        if not was_overtaken and is_overtaken(harness, large, ids[-1]):
+            # Waiting alone earns no rank: it is given at the first review after an overtaking.
+            was_overtaken = True
+            overdue_step = max(overdue_step, step + 1)
         had_to_wait = step >= overdue_step
         if step >= overdue_step + RUN_STEPS and not may_end_early:
             break
