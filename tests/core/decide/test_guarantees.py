@@ -227,3 +227,14 @@ def test_earliest_window_begins_after_the_plan_of_an_overdue_request():
     outcome = harness.submit(book(0, cpu=8, earliest=True))
     booked = reservation_views.reservation(harness.state, outcome.subject)
     assert booked.start_ms == 4 * HOUR + 1000 + LATE_START_MS
+
+
+def test_distant_reservation_moves_when_a_victim_on_its_shrunken_node_is_spared():
+    settings = SetQueue(preemption=LOWER_PRIORITY, min_run_ms=0)
+    booking = reserve(cpu=4, start_ms=DAY, duration_ms=HOUR, priority=LOW)
+    harness = Harness(settings, node("n1", cpu=8), booking, allocate(cpu=4))
+    harness.submit(node("n2", cpu=4))
+    harness.submit(allocate(cpu=8, priority=CRITICAL, duration_ms=HOUR, wait_ms=HOUR))
+    assert harness.events(Preempting)
+    harness.submit(node("n1", cpu=4))
+    assert harness.values(ReservationMoved, "node_id") == ["n2"]
