@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from typing import Final
 
@@ -11,7 +12,9 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.query.draw_prediction import predict_named
 from raftalloc.core.scheduler.feasibility import compile_request
-from raftalloc.core.scheduler.reservations.draws import named_draws
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.reservations.draws import named_draws, sized_draws
+from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.root import State
 
@@ -20,8 +23,9 @@ TRIED_MAX: Final = 4
 
 def find_drawable(state: State, queued: Queued) -> int:
     """Return an open reservation of a request's workflow or agent type that would start it now, or 0."""
-    # A request that names a reservation cannot be requeued.
-    if queued.reservation_id or queued.requeue or state.recovery.paused_index:
+    terms = queued.terms
+    cannot_name_one = queued.requeue or terms.budget or terms.roles or terms.unplaced
+    if queued.reservation_id or cannot_name_one or state.recovery.paused_index:
         return 0
     of_workflow = []
     of_type = []
@@ -44,8 +48,32 @@ def find_drawable(state: State, queued: Queued) -> int:
 
 def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
     draw = replace(queued, request_id=state.next_id, reservation_id=reservation_id)
+    if draw.terms.gpu_memory_mib:
+        draw = sized_draws.fix_share(state, draw)
     if not isinstance(compile_request(state, draw), Demand):
         return False
     draw = named_draws.mark_fleet_need(state, draw)
     plan = predict_named(state, draw, replaced_id=queued.request_id)
-    return not isinstance(plan, Rejection)
+    if isinstance(plan, Rejection):
+        return False
+    # Cancelling a request that has a plan lets another have one instead.
+    frees_a_plan = queued.request_id in state.planned_starts.by_id
+    return not (frees_a_plan and _has_unplanned_rival(state, draw, plan))
+
+
+def _has_unplanned_rival(state: State, draw: Queued, plan: DrawPlan) -> bool:
+    """Return whether a request ahead, without a plan, needs more of an unreserved kind than would be left."""
+    amounts = state.kinds.columns(draw.demand)
+    members = Counter(pair for each in plan.unreserved for pair in each.suppliers.items())
+    buckets = state.queue.buckets
+    slots = buckets.plannable_slots().nonzero()[0]
+    least_left: dict[int, int] = {}
+    for (kind, row), count in work.counted(members.items(), 1):
+        left = state.fleet.matrix.free.item(row, kind) - count * amounts[kind]
+        least_left[kind] = min(left, least_left.get(kind, left))
+    needs_more = (buckets.needs(slots, list(least_left)) > list(least_left.values())).any(axis=1)
+    rank = ranking.QueueRank(state, draw)
+    return any(
+        head not in state.planned_starts.by_id and rank.is_behind(state.queue.requests[head])
+        for head in work.counted(buckets.head[slots[needs_more]].tolist(), 20)
+    )

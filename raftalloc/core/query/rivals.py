@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -123,7 +124,7 @@ class _Contest:
             return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
         is_ahead = ranking.ahead_of(state, request_id)
         is_ahead |= np.isin(ids, list(state.planned_starts.claims))
-        overtakes = self._gains_rank()
+        overtakes = self._gains_rank(leaving=is_rival & is_ahead)
         frees_plans = (
             state.planned_starts.by_id
             and (is_rival & (is_ahead | self._by_request(overtakes))).any()
@@ -291,8 +292,8 @@ class _Contest:
             found &= self._needs[column] >= amount
         return found
 
-    def _gains_rank(self) -> Mask:
-        """Select the buckets whose fair share the change may bring below the request's."""
+    def _gains_rank(self, leaving: Mask) -> Mask:
+        """Select the buckets whose fair share may fall below the request's, as the requests `leaving` go."""
         state = self._state
         quotas = self._state.quotas
         types = self._buckets.agent_type
@@ -306,9 +307,23 @@ class _Contest:
         if any(each.what != FREE for each in self._fleet_changes):
             return peers  # New capacity changes every share.
         top = (quotas.row(ROOT), quotas.row(DEFAULT))
-        teams = []
+        teams = [row for row in self._left_uncontested(leaving) if row not in top]
         for change in work.counted(self._fleet_changes):
             holders = allocations_on(state, state.fleet.row(change.subject))
             for row in np.unique(state.allocations.table.columns["quota"][holders]).tolist():
                 teams += [each for each in quotas.chain(row) if each == row or each not in top]
         return peers & self._under_quotas(teams)
+
+    def _left_uncontested(self, leaving: Mask) -> list[int]:
+        """Return the quotas that hold all of a kind that `leaving` request. It may then stop counting."""
+        state = self._state
+        quotas = state.quotas
+        slots = np.unique(state.queue.columns.fields().slot[leaving])
+        kinds = [kind for kind in state.kinds.supplied_columns() if kind not in self._needs]
+        is_requested = self._buckets.needs(slots, kinds).any(axis=0)
+        rows = []
+        for kind in work.counted(compress(kinds, is_requested), 10):
+            if total := quotas.charged(quotas.row(ROOT), kind):
+                charged = quotas.used[:, kind] + quotas.held[:, kind]
+                rows += np.flatnonzero(charged == total).tolist()
+        return rows

@@ -40,13 +40,14 @@ def test_budgets_reports_and_a_plain_sum_agree(seed):
     wanted = [Budget("cpu", 1 << 40, period) for period in (periods.DAY, periods.WEEK)]
     wanted.append(Budget("cpu", 1 << 40, periods.ROLLING, 30 * DAY))
     harness = Harness(node("n", cpu=1000), budgets("a", *wanted))
+    # Nothing may be kept for the pending request, or some jobs would be refused.
+    harness.submit(SetQueue(backfill=commands.GREEDY, ageing_ms=0))
     harness.submit(reserve("b", cpu=4, start_ms=harness.now_ms, duration_ms=3 * DAY))
     harness.submit(allocate("b", cpu=999, wait_ms=DAY))
     jobs, spans = [], []
     for _ in range(10):
         start_ms, cpu, duration_ms = harness.now_ms, rng.randint(1, 9), rng.choice((0, HOUR, DAY))
-        # At a lower priority, it could be kept from delaying the pending request.
-        job = allocate("a", cpu=cpu, duration_ms=duration_ms, priority=commands.HIGH)
+        job = allocate("a", cpu=cpu, duration_ms=duration_ms)
         assert harness.submit(job).rejection is None
         jobs.append((cpu, start_ms + (duration_ms or 99 * DAY)))
         gap_ms, kind = rng.randrange(MINUTE, 2 * DAY), rng.choice(("outage", "step", "restore"))

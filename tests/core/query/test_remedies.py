@@ -81,6 +81,26 @@ def test_unknown_kind_of_a_role_is_a_blocker_beside_a_gpu_size():
     assert ("UNKNOWN_KIND", "slot") in [(each.code, each.kind) for each in found.blockers]
 
 
+@pytest.mark.parametrize("has_card", [True, False])
+def test_draw_of_gpu_memory_needs_a_card_on_the_reserved_node(has_card):
+    sized = (("gpu.memory_gb", "16"),)
+    harness = Harness(node("reserved", ("T4",) * has_card, cpu=2000, attributes=sized))
+    harness.submit(reserve(cpu=2000, start_ms=0, duration_ms=HOUR))
+    harness.submit(node("other", ("A",), cpu=1000, attributes=(("gpu.memory_gb", "40"),)))
+    request = allocate(cpu=2000, gpu=1000, terms=PlacementSpec(gpu_memory_mib=8192))
+    changes = for_request(harness.state, request, Origin().principal, 0).changes
+    assert ("DRAW" in [each.what for each in changes]) == has_card
+    assert (harness.submit(replace(request, reservation_id=1)).rejection is None) == has_card
+
+
+@pytest.mark.parametrize("roles", [(), (GangRole(1, (("cpu", 500),)),)])
+def test_no_draw_is_advised_for_a_request_that_cannot_name_a_reservation(roles):
+    harness = Harness(node("n", cpu=2000), reserve(cpu=2000, start_ms=0, duration_ms=HOUR))
+    gang = allocate(cpu=1000, count=2, gang=True, terms=PlacementSpec(roles=roles))
+    changes = for_request(harness.state, gang, Origin().principal, 0).changes
+    assert ("DRAW" in [each.what for each in changes]) == (not roles)
+
+
 class RandomCluster:
     """A small, overloaded cluster with quotas, gangs, durations, reservations and a cordon."""
 
@@ -229,6 +249,14 @@ def follow_remedies(seed):
                 found.changes,
                 Operator(cluster).admits(request, request_id, found.changes),
             )
+
+
+@pytest.mark.parametrize(
+    "seed", [158, 174, 283], ids=["new_plan", "freed_plan", "uncontested_kind"]
+)
+def test_remedy_allows_for_its_own_side_effects(seed):
+    for request_id, changes, is_admitted in follow_remedies(seed):
+        assert is_admitted or not changes, request_id
 
 
 @pytest.mark.slow
