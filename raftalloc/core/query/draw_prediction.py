@@ -40,12 +40,12 @@ def predict_shared(state: State, queued: Queued, *, is_last_resort: bool) -> Dra
 def _around_new_plans(
     state: State, queued: Queued, plan: DrawPlan, fewest: int, replaced_id: int = 0
 ) -> DrawPlan | Rejection:
-    if not (plan.unreserved and draw_rules.of(state).HAS_FLEET_PARTS):
+    if not (plan.unreserved and state.queue.requests and draw_rules.of(state).HAS_FLEET_PARTS):
         return plan
     starts = tuple(
         build_planned_start(event)
-        for event in planning.plan_starts_ahead(state, queued)
-        if isinstance(event, Promised) and event.request_id != replaced_id
+        for event in planning.Planner(state, queued, skipped_id=replaced_id).plan_ahead_of(queued)
+        if isinstance(event, Promised)
     )
     if not starts:
         return plan

@@ -242,6 +242,8 @@ class _Contest:
             elif change.what == records.SHORTER:
                 queued = replace(queued, duration_ms=change.amount)
         if queued is not self._queued or members < self._members:
+            if queued.request_id in state.planned_starts.by_id:
+                return True  # Cancelling it frees what its plan kept from the others.
             terms = replace(queued.terms, gang_min=0)
             queued = replace(queued, request_id=state.next_id, count=members, terms=terms)
         plans = [

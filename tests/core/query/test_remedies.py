@@ -252,7 +252,9 @@ def follow_remedies(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [158, 174, 283], ids=["new_plan", "freed_plan", "uncontested_kind"]
+    "seed",
+    [158, 174, 283, 803, 878],
+    ids=["new_plan", "freed_plan", "uncontested_kind", "freed_capacity", "shifted_plans"],
 )
 def test_remedy_allows_for_its_own_side_effects(seed):
     for request_id, changes, is_admitted in follow_remedies(seed):

@@ -89,8 +89,10 @@ def plan_starts_ahead(
 class Planner:
     """Plans the starts ahead of one request's turn, once. Valid only while the state is unchanged."""
 
-    def __init__(self, state: State, turn_owner: Queued) -> None:
+    def __init__(self, state: State, turn_owner: Queued, *, skipped_id: int = 0) -> None:
+        """The request `skipped_id` gets no new plan."""
         self._state = state
+        self._skipped_id = skipped_id
         self._turn_owner = turn_owner
         self._forecast = ReleaseForecast(state)
         self._events: list[Promised | Unpromised] | None = None
@@ -129,6 +131,8 @@ class Planner:
             overdue.unplanned(state, self._turn_owner, new_starts),
             _unplanned_ahead(state, self._turn_owner, new_starts),
         ):
+            if head.request_id == self._skipped_id:
+                continue
             start = earliest_start(self._forecast, head, tuple(new_starts))
             event = _search_outcome(state, head.request_id, start)
             if event is not None:
