@@ -6,6 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import Final
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rejections import Rejection
@@ -56,24 +58,32 @@ def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
     plan = predict_named(state, draw, replaced_id=queued.request_id)
     if isinstance(plan, Rejection):
         return False
-    # Cancelling a request that has a plan lets another have one instead.
     frees_a_plan = queued.request_id in state.planned_starts.by_id
-    return not (frees_a_plan and _has_unplanned_rival(state, draw, plan))
+    return not (frees_a_plan and _has_rival(state, queued.request_id, draw, plan))
 
 
-def _has_unplanned_rival(state: State, draw: Queued, plan: DrawPlan) -> bool:
-    """Return whether a request ahead, without a plan, needs more of an unreserved kind than would be left."""
+def _has_rival(state: State, cancelled_id: int, draw: Queued, plan: DrawPlan) -> bool:
+    """Return whether another request may take a draw's unreserved kinds once a plan is cancelled.
+
+    It may start on what that plan kept or, if it is ahead, get a plan in its place.
+    """
     amounts = state.kinds.columns(draw.demand)
     members = Counter(pair for each in plan.unreserved for pair in each.suppliers.items())
     buckets = state.queue.buckets
     slots = buckets.plannable_slots().nonzero()[0]
-    least_left: dict[int, int] = {}
-    for (kind, row), count in work.counted(members.items(), 1):
-        left = state.fleet.matrix.free.item(row, kind) - count * amounts[kind]
-        least_left[kind] = min(left, least_left.get(kind, left))
-    needs_more = (buckets.needs(slots, list(least_left)) > list(least_left.values())).any(axis=1)
+    conflicts = np.zeros(len(slots), np.bool_)
+    may_start = np.zeros(len(slots), np.bool_)
+    for (kind, row), count in work.counted(members.items(), 10 + len(slots) // 100):
+        free = state.fleet.matrix.free.item(row, kind)
+        needs = buckets.needs(slots, [kind])[:, 0]
+        exceeds_rest = needs > free - count * amounts[kind]
+        conflicts |= exceeds_rest
+        may_start |= exceeds_rest & (needs <= free)
+    heads = buckets.head[slots]
+    if (heads[may_start] != cancelled_id).any():
+        return True
     rank = ranking.QueueRank(state, draw)
     return any(
         head not in state.planned_starts.by_id and rank.is_behind(state.queue.requests[head])
-        for head in work.counted(buckets.head[slots[needs_more]].tolist(), 20)
+        for head in work.counted(heads[conflicts].tolist(), 20)
     )

@@ -321,11 +321,14 @@ class _Contest:
         state = self._state
         quotas = state.quotas
         slots = np.unique(state.queue.columns.fields().slot[leaving])
-        kinds = [kind for kind in state.kinds.supplied_columns() if kind not in self._needs]
+        kinds = list(state.kinds.supplied_columns())
+        _, *own_groups = quotas.chain(quotas.charged_row(self._queued.agent_type))
         is_requested = self._buckets.needs(slots, kinds).any(axis=0)
         rows = []
         for kind in work.counted(compress(kinds, is_requested), 10):
             if total := quotas.charged(quotas.row(ROOT), kind):
                 charged = quotas.used[:, kind] + quotas.held[:, kind]
-                rows += np.flatnonzero(charged == total).tolist()
+                holders = np.flatnonzero(charged == total).tolist()
+                # The request itself goes on contesting its kinds, except within its own groups.
+                rows += [row for row in holders if kind not in self._needs or row in own_groups]
         return rows

@@ -183,7 +183,8 @@ class Operator:
             changed = self.apply(change, changed)
         added = {each.kind: each.amount for each in changes if each.what == "ADD"}
         if "db_connections" in added:
-            self.submit(provider("new-provider", db_connections=added.pop("db_connections")))
+            new = provider("new-provider", db_connections=added.pop("db_connections"))
+            self.submit(replace(new, attributes=IN_EAST))
         if added:
             self.submit(
                 node("new", ("T4",) * (added.pop("gpu", 0) // 1000), attributes=IN_EAST, **added)
@@ -253,8 +254,16 @@ def follow_remedies(seed):
 
 @pytest.mark.parametrize(
     "seed",
-    [158, 174, 283, 803, 878],
-    ids=["new_plan", "freed_plan", "uncontested_kind", "freed_capacity", "shifted_plans"],
+    [158, 174, 283, 803, 878, 1263, 1392],
+    ids=[
+        "new_plan",
+        "freed_plan",
+        "uncontested_kind",
+        "freed_capacity",
+        "shifted_plans",
+        "freed_from_a_draw",
+        "own_group",
+    ],
 )
 def test_remedy_allows_for_its_own_side_effects(seed):
     for request_id, changes, is_admitted in follow_remedies(seed):
@@ -264,7 +273,7 @@ def test_remedy_allows_for_its_own_side_effects(seed):
 @pytest.mark.slow
 def test_every_remedy_admits_its_request():
     seen, blocked = Counter(), 0
-    for seed in range(campaign(short=40, long=300)):
+    for seed in range(campaign(short=40, long=2000)):
         for request_id, changes, is_admitted in follow_remedies(seed):
             assert is_admitted or not changes, (
                 seed,

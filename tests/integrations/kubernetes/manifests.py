@@ -383,7 +383,7 @@ SCENARIOS = {
             ([*volume("a"), pod("a", 8, **MOUNT)], {"a": 1}),
             ([queued_job("b", 1, 8, **MOUNT), "settle"], {"a": 1}),
             ([queued_job("c", 1, 8)], {"a": 1, "c": 1}),
-            ([queued_job("d", 1, 8), "settle"], {"a": 1, "c": 1}),
+            (["queue_later_jobs", queued_job("d", 1, 8), "settle"], {"a": 1, "c": 1}),
             (["remove_a"], {"b": 1, "c": 1}),
         ],
     ),

@@ -42,6 +42,7 @@ class Run:
     def __init__(self, plane, system, cleanup, name, *, is_gated):
         self.plane, self.cleanup, self.is_gated = plane, cleanup, is_gated
         self.name = f"{'gated' if is_gated else 'plain'}-{name}"
+        self.resumes_jobs = not is_gated
         self.steps, self.wanted = list(SCENARIOS[name].steps), {}
         self.seen, self.alive, self.nodes, self.bound = set(), set(), {}, {}
         self.create("api/v1/namespaces", {"metadata": {"name": "$"}})
@@ -94,6 +95,10 @@ class Run:
     def settle(self):
         self.rounds_to_settle = SETTLE_ROUNDS
 
+    def queue_later_jobs(self):
+        """Keep them suspended in the plain run, where kube-scheduler's backoff would decide the order."""
+        self.resumes_jobs = False
+
     def remove_a(self):
         path = f"api/v1/namespaces/{self.name}/pods"
         self.plane.delete(path, labelSelector="app=a", gracePeriodSeconds=0)
@@ -125,6 +130,7 @@ class Run:
         text, path = json.dumps(body).replace("$", self.name), path.replace("$", self.name)
         if not self.is_gated:
             text = text.replace(json.dumps(GATES), "[]").replace(QUEUE_LABEL, "plain")
+        if self.resumes_jobs:
             text = text.replace('"suspend": true', '"suspend": false')
         name = self.plane.create(path, json.loads(text))["metadata"]["name"]
         self.cleanup.callback(self.plane.delete, f"{path}/{name}", propagationPolicy="Background")
