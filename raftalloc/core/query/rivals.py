@@ -17,6 +17,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import records
+from raftalloc.core.model.commands import FIFO
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.records import AHEAD, FREE, OVERTAKING, BlockerSets, Change
@@ -131,6 +132,8 @@ class _Contest:
         )
         if frees_plans or self._takes_several_steps():
             overtakes |= ~self._needs_as_much()
+        if (is_ahead & ~is_rival).any():
+            overtakes |= self._backfills_first()
         is_later = ~is_ahead & self._by_request(overtakes)
         return np.sort(ids[is_rival & is_ahead]), np.sort(ids[is_rival & is_later])
 
@@ -293,6 +296,13 @@ class _Contest:
         for column, amount in self._demand.parts:
             found &= self._needs[column] >= amount
         return found
+
+    def _backfills_first(self) -> Mask:
+        """Select the buckets with shorter work, which takes the request's turn behind another's plan."""
+        buckets = self._buckets
+        is_shorter = buckets.shortest_ms[self._slots] < self._queued.duration_ms
+        found: Mask = is_shorter & (buckets.priority[self._slots] >= self._queued.priority)
+        return found & (self._state.queue.settings.order != FIFO)
 
     def _gains_rank(self, leaving: Mask) -> Mask:
         """Select the buckets whose fair share may fall below the request's, as the requests `leaving` go."""

@@ -47,15 +47,17 @@ class PlacementOracle:
                 moved = self.world.live[event.replaces].grant
                 self.requests[event.request_id] = self.requests[moved.request_id]
                 self.options[event.allocation_id] = self.options[event.replaces]
-                self._check_grant(event, self.requests[event.request_id])
-            elif isinstance(event, Granted) and not event.reservation_id:
+            elif isinstance(event, Granted):
                 if event.request_id not in self.requests:
                     command = entry.envelopes[record.cause].command
                     assert isinstance(command, Allocate)
                     self.requests[event.request_id] = command
                 self.options[event.allocation_id] = event.alternative
+            # A draw goes where its reservation is, also when it migrates.
+            if isinstance(event, Granted) and not event.reservation_id:
                 self._check_grant(event, self.requests[event.request_id])
-                by_request.setdefault(event.request_id, []).append(event)
+                if not event.replaces:
+                    by_request.setdefault(event.request_id, []).append(event)
             if isinstance(event, events.Preempting) and event.preemptor > 0:
                 check_victim(self.world, event)
             self.world.apply(event)

@@ -252,19 +252,19 @@ def follow_remedies(seed):
             )
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [158, 174, 283, 803, 878, 1263, 1392],
-    ids=[
-        "new_plan",
-        "freed_plan",
-        "uncontested_kind",
-        "freed_capacity",
-        "shifted_plans",
-        "freed_from_a_draw",
-        "own_group",
-    ],
-)
+SEEDS_BY_SIDE_EFFECT = {
+    "new_plan": 158,
+    "freed_plan": 174,
+    "uncontested_kind": 283,
+    "freed_capacity": 803,
+    "shifted_plans": 878,
+    "freed_before_a_draw": 1263,
+    "uncontested_in_own_group": 1392,
+    "shorter_backfill": 1726,
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS_BY_SIDE_EFFECT.values(), ids=SEEDS_BY_SIDE_EFFECT)
 def test_remedy_allows_for_its_own_side_effects(seed):
     for request_id, changes, is_admitted in follow_remedies(seed):
         assert is_admitted or not changes, request_id
