@@ -69,6 +69,8 @@ class PlacementOracle:
         options = [(source.demand, source.gpu_models)]
         options += [(other.demand, other.gpu_models) for other in terms.alternatives]
         demand, models = options[self.options[event.allocation_id]]
+        if event.replaces:  # The original may have been resized.
+            demand = world.live[event.replaces].grant.demand
         assert event.demand == demand
         assert set(terms.labels) <= set(event.labels)
         if not event.node_id:
