@@ -333,7 +333,7 @@ class _Contest:
         slots = np.unique(state.queue.columns.fields().slot[leaving])
         kinds = list(state.kinds.supplied_columns())
         _, *own_groups = quotas.chain(quotas.charged_row(self._queued.agent_type))
-        is_requested = self._buckets.needs(slots, kinds).any(axis=0)
+        is_requested = np.asarray(self._buckets.needs(slots, kinds).any(axis=0))
         rows = []
         for kind in work.counted(compress(kinds, is_requested), 10):
             if total := quotas.charged(quotas.row(ROOT), kind):
