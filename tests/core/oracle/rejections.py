@@ -24,7 +24,7 @@ def check_rejection(world: World, event: events.Refused, envelope: CommandEnvelo
         case commands.Allocate():
             _check_draw(world, code, command, envelope.origin.principal)
         case commands.Reserve():
-            _check_booking(world, code, event.field, command)
+            _check_booking(world, event, command)
         case commands.DelegateBudget():
             if not admission.budget_may_be_committed(world, command.agent_type, command.amounts):
                 world.check_delegation_rejection(code, command)
@@ -162,13 +162,15 @@ def _is_kept_for_a_draw(world: World, reservation_id: int) -> bool:
     )
 
 
-def _check_booking(world: World, code: str, field: str, command: commands.Reserve) -> None:
+def _check_booking(world: World, event: events.Refused, command: commands.Reserve) -> None:
+    code = event.code
+    kept_for = dict(event.numbers).get("request")
     window = Request.of(command), command.start_ms, command.start_ms + command.duration_ms
     if code == rejections.WINDOW_PAST:
         assert command.start_ms < world.now_ms
-    elif code == rejections.QUOTA_EXCEEDED and field == rejections.HELD_FOR:
+    elif code == rejections.QUOTA_EXCEEDED and kept_for:
         assert admission.has_quota_rules(world, command.agent_type)
-        assert world.waits_above(command) or world.plans
+        assert kept_for in world.plans or world.waiting[kept_for].queued.priority > command.priority
     elif code == rejections.QUOTA_EXCEEDED:
         has_agent_limits = agent_limits_of(world, world.chain(command.agent_type))
         assert world.window_over_quota(*window) or world.plans or has_agent_limits
