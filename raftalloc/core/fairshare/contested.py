@@ -176,7 +176,7 @@ def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:
     chain = tuple(rows.tolist())
     known = state.caches.shares.chain_positions
     if chain not in known:
-        # By length, a group's own work ties with its child, which then may not be the sole holder.
+        # Take the deepest quota. Older rules compare lengths, by which a group ties with its child.
         depth = _depth if state.rules.contended_order else len
         known[chain] = max((_positions(state, row) for row in chain), key=depth)
     return _without_shared_group(state, known[chain], kind)

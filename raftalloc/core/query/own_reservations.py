@@ -55,7 +55,7 @@ def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
     if not isinstance(compile_request(state, draw), Demand):
         return False
     draw = named_draws.mark_fleet_need(state, draw)
-    plan = predict_named(state, draw, replaced_id=queued.request_id)
+    plan = predict_named(state, draw, cancelled_id=queued.request_id)
     if isinstance(plan, Rejection):
         return False
     frees_a_plan = queued.request_id in state.planned_starts.by_id

@@ -327,7 +327,7 @@ class _Contest:
         return peers & self._under_quotas(teams)
 
     def _left_uncontested(self, leaving: Mask) -> list[int]:
-        """Return the quotas that hold all of a kind that `leaving` request. It may then stop counting."""
+        """Return the sole holders of the kinds that `leaving` wait for. An uncontested kind costs no share."""
         state = self._state
         quotas = state.quotas
         slots = np.unique(state.queue.columns.fields().slot[leaving])

@@ -10,7 +10,9 @@ from raftalloc.server.convert.explain import for_request
 from tests.core.support.commands import allocate, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
-pytestmark = pytest.mark.parametrize(("duration_ms", "starts"), [(MINUTE, True), (2 * HOUR, False)])
+short_and_long = pytest.mark.parametrize(
+    ("duration_ms", "starts"), [(MINUTE, True), (2 * HOUR, False)]
+)
 
 
 def behind_an_unplanned_request(**terms):
@@ -23,6 +25,7 @@ def behind_an_unplanned_request(**terms):
     return harness
 
 
+@short_and_long
 def test_named_draw(duration_ms, starts):
     harness = behind_an_unplanned_request()
     request = allocate(cpu=1, memory=1, duration_ms=duration_ms)
@@ -33,8 +36,18 @@ def test_named_draw(duration_ms, starts):
     assert (harness.submit(draw).status == GRANTED) == starts
 
 
+@short_and_long
 def test_shared_draw(duration_ms, starts):
     harness = behind_an_unplanned_request(shared_with=("a",))
     request = allocate(cpu=1, memory=1, duration_ms=duration_ms)
     assert (explain(harness.state, request).verdict == FITS_NOW) == starts
     assert (harness.submit(request).status == GRANTED) == starts
+
+
+def test_shared_draw_uses_the_next_reservation_if_a_plan_blocks_the_first():
+    harness = behind_an_unplanned_request(shared_with=("a",))
+    harness.submit(node("second", cpu=4, memory=1))
+    harness.submit(reserve("owner", cpu=4, start_ms=0, duration_ms=2 * DAY, shared_with=("a",)))
+    request = allocate(cpu=1, memory=1, duration_ms=2 * HOUR)
+    assert explain(harness.state, request).chosen == "second"
+    assert harness.submit(request).status == GRANTED

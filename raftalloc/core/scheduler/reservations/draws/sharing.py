@@ -65,6 +65,7 @@ from raftalloc.core.scheduler.reservations.draws.windows import (
     sharing_options,
 )
 from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.table import DISTANT_MS, Group, Reservation
 from raftalloc.core.state.root import State
 
@@ -81,13 +82,18 @@ class Draw(NamedTuple):
 
 
 def plan_new_draws(
-    state: State, queued: Queued, members: int, *, is_last_resort: bool
+    state: State,
+    queued: Queued,
+    members: int,
+    *,
+    is_last_resort: bool,
+    extra_starts: tuple[PlannedStart, ...] = (),
 ) -> Iterator[Draw]:
     """Plan up to `members` of a request that has just arrived, lazily and one group at a time.
 
     The caller tries this before the rest of the fleet, and again with `is_last_resort` if the fleet has
     no room. Only then is an elastic gang reduced, or a request without a duration given a window that
-    closes within `DISTANT_MS`.
+    closes within `DISTANT_MS`. `extra_starts` are plans to respect in addition to those in the state.
     """
     options = sharing_options(state, queued)
     waiting: WaitingSharers | None = None  # Built on first use, because it scans the queue.
@@ -97,7 +103,7 @@ def plan_new_draws(
         is_closing = group.first.until_ms < state.now_ms + DISTANT_MS and not queued.duration_ms
         if is_closing and not is_last_resort:
             continue
-        draw = _plan(state, group, options, members)
+        draw = _plan(state, group, options, members, extra_starts)
         if draw is None:
             continue
         left = members - draw.members
@@ -230,12 +236,21 @@ def _is_mixed(state: State, group: Group, option: Queued) -> bool:
     return 0 < drawn_count < len(option.demand)
 
 
-def _plan(state: State, group: Group, options: list[Option], members: int) -> Draw | None:
+def _plan(
+    state: State,
+    group: Group,
+    options: list[Option],
+    members: int,
+    extra_starts: tuple[PlannedStart, ...] = (),
+) -> Draw | None:
     """Plan as many of `members` as fit and quotas allow, using the first option that works."""
     for number, option, demand in work.counted(options, 2):
         if ends_in_time(state, group, option):
-            plan_option = _plan_mixed if _is_mixed(state, group, option) else _plan_reserved
-            if plan := plan_option(state, group, option, demand, members):
+            if _is_mixed(state, group, option):
+                plan = _plan_mixed(state, group, option, demand, members, extra_starts)
+            else:
+                plan = _plan_reserved(state, group, option, demand, members)
+            if plan:
                 return Draw(number, plan)
     return None
 
@@ -255,7 +270,12 @@ def _plan_reserved(
 
 
 def _plan_mixed(
-    state: State, group: Group, option: Queued, demand: Demand, members: int
+    state: State,
+    group: Group,
+    option: Queued,
+    demand: Demand,
+    members: int,
+    extra_starts: tuple[PlannedStart, ...],
 ) -> DrawPlan | None:
     reserved, rest = split_request(state, largest_amounts(group), option)
     if rest is None or not group.amounts.may_fit(reserved.demand):
@@ -266,7 +286,7 @@ def _plan_mixed(
     allowed = _count_within_quota(state, group, option, demand, members)
     if allowed < fewest:
         return None
-    plan = fleet_parts.plan_mixed(state, group, option, fewest, allowed)
+    plan = fleet_parts.plan_mixed(state, group, option, fewest, allowed, extra_starts)
     return plan if isinstance(plan, DrawPlan) else None
 
 
