@@ -204,13 +204,24 @@ class IntervalCapacity:
 
     def _project(self, time_ms: int) -> tuple[Column, Column]:
         """Return the amounts and device units that are free at one time."""
+        state = self._forecast.state
         # A claim starts on what its victims free, so count them as gone at its start.
-        releases = self._forecast.schedule(victims=time_ms in self._claim_starts)
-        free, device_free = timeline.project_fleet(releases, time_ms)
-        self._undo_returns(time_ms, free, device_free)
+        starts_claim = time_ms in self._claim_starts
+        free, device_free = self._project_without_plans(time_ms, victims=starts_claim)
         for planned in self._ahead:
             if planned.is_active(time_ms):
-                subtract_plan(self._forecast.state, planned, free, device_free)
+                subtract_plan(state, planned, free, device_free)
+        if starts_claim and state.rules.open_ended_plans:
+            # A victim may be spared, so no other plan can count on what the claim leaves of it.
+            certain, certain_devices = self._project_without_plans(time_ms, victims=False)
+            np.minimum(free, certain, out=free)
+            np.minimum(device_free, certain_devices, out=device_free)
+        return free, device_free
+
+    def _project_without_plans(self, time_ms: int, *, victims: bool) -> tuple[Column, Column]:
+        releases = self._forecast.schedule(victims=victims)
+        free, device_free = timeline.project_fleet(releases, time_ms)
+        self._undo_returns(time_ms, free, device_free)
         return free, device_free
 
 

@@ -111,3 +111,17 @@ def test_late_timers_cost_no_turn_against_a_lower_booking(late_ms, count):
     for _ in range(count):
         harness.submit_at(harness.events(Granted)[-1].ends_ms + late_ms, Tick())
     assert len(harness.events(Granted)) == 1 + count
+
+
+def test_plan_that_starts_with_a_claim_does_not_count_on_its_victims():
+    preemption = SetQueue(preemption=LOWER_PRIORITY, grace_ms=MINUTE, min_run_ms=0)
+    fleet = node("n", cpu=8), node("m", cpu=2), provider("db", db_connections=10)
+    harness = Harness(*fleet, preemption)
+    harness.submit(allocate("victim", priority=LOW, cpu=8))
+    harness.submit(allocate("timed", priority=LOW, cpu=2, duration_ms=MINUTE))
+    harness.submit(allocate("preemptor", priority=CRITICAL, cpu=7, wait_ms=DAY))
+    harness.submit(allocate("waiter", priority=LOW, cpu=1, wait_ms=DAY))
+    harness.submit(allocate("overtaker", priority=LOW, db_connections=1))
+    claim, plan = harness.events(Promised)
+    assert plan.start_ms == claim.start_ms
+    assert plan.nodes == ("m",)
