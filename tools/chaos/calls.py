@@ -39,6 +39,7 @@ class Calls:
         floor: The highest log index that any client has seen.
         cluster_ms: The cluster time of the latest grant.
         outcomes: Calls that were answered (`ok`, also with a rejection), `failed` or have an `unknown` outcome.
+        last_error: The error of the latest call that was not answered.
         slowest: Seconds of the longest write since the attribute was reset.
         violations: Those that are evident without the log.
     """
@@ -50,6 +51,7 @@ class Calls:
         self.cluster_ms = 0
         self.grants = 0
         self.outcomes: Counter[str] = Counter()
+        self.last_error: RaftallocError | None = None
         self.slowest = 0.0
         self.violations: list[Violation] = []
         self._stalled = 0.0
@@ -102,8 +104,10 @@ class Calls:
     def _count(self, outcome: object) -> None:
         if isinstance(outcome, Unavailable):
             self.outcomes["failed"] += 1
+            self.last_error = outcome
         elif isinstance(outcome, OutcomeUnknown | ReplicaFailed):
             self.outcomes["unknown"] += 1
+            self.last_error = outcome
         elif isinstance(outcome, RaftallocError) and not isinstance(outcome, Rejected):
             raise outcome
         else:

@@ -231,6 +231,8 @@ class _Run:
             f"{where}: gap {gap}, downtime {down}, slowest write {slowest}, all back {back}; "
             f"{done.failed_calls} failed calls, {self._calls.grants} grants"
         )
+        if done.failed_calls:
+            self._say(f"the last failed call raised {self._calls.last_error!r}")
 
 
 def _ms(seconds: float | None) -> float | None:
