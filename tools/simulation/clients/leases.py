@@ -64,8 +64,12 @@ class LeaseWitness:
         self._world.count("lease-expired")
 
     async def _keep(self, renewal: Command) -> None:
+        """Count each interval from the send, as clients do: a retry may return an old outcome."""
+        loop = self._world.loop
+        sent_at = loop.now
         while True:
-            await self._world.sleep(LEASE_SECONDS / 3)
+            await self._world.sleep(max(0.0, sent_at + LEASE_SECONDS / 3 - loop.now))
+            sent_at = loop.now
             if rejection := (await self._submit(renewal)).rejection:
                 self._world.report_violation("lease", f"{renewal} fails with {rejection.code}")
             self._world.count("lease-renewed")
