@@ -148,7 +148,8 @@ class ClusterClock:
         If the leader published its clock and then failed before `TakeLead` committed, its successor
         would not see the outage. Leases and idempotency records would expire early.
         """
-        return self.now_ms() if term == self._confirmed_term and self.outages.is_serving else 0
+        is_compensated = self.outages.is_serving and not self.outages.may_need_extension
+        return self.now_ms() if term == self._confirmed_term and is_compensated else 0
 
     def _starting_ms(self, last_ms: int) -> int:
         if agreed := self.wall_clocks.agreement():

@@ -54,6 +54,13 @@ class OutageMeter:
         """Whether no stall is in progress, and no long one awaits its extension."""
         return not (self._long_seconds or self._current_stall())
 
+    @property
+    def may_need_extension(self) -> bool:
+        """Whether a short stall ended so recently that an entry may be about to extend leases by it."""
+        # Such an entry starts within one latency. If it takes longer than another, that is a stall.
+        is_recent = self._clock.monotonic() - self._stalled_at <= 2 * LATENCY_SECONDS
+        return self._short_seconds > 0 and is_recent
+
     def serving_time(self) -> float:
         """Return monotonic seconds on a clock that stops during stalls."""
         now = self._clock.monotonic()

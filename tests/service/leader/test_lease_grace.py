@@ -219,6 +219,33 @@ def test_leader_publishes_no_time_until_its_stall_is_compensated(run):
     run(scenario())
 
 
+def test_leader_publishes_no_time_while_it_saves_a_lease_from_a_short_stall(run):
+    async def scenario():
+        async with leader() as replica:
+            await lease(replica, lease_ttl_ms=1_000)
+            replica.consensus.gate.clear()
+            await pause_process(replica, 1.5)
+            published = set()
+            for _ in range(5):
+                await serve(replica, STEP_S)
+                published.add(replica.cluster_clock.published_ms(replica.consensus.term))
+            replica.consensus.gate.set()
+            assert published == {0}
+
+    run(scenario())
+
+
+def test_leader_publishes_time_again_after_a_short_stall_that_needs_no_extension(run):
+    async def scenario():
+        async with leader() as replica:
+            await pause_process(replica, 1.5)
+            await serve(replica, 1)
+            clock = replica.cluster_clock
+            assert clock.published_ms(replica.consensus.term) == clock.now_ms()
+
+    run(scenario())
+
+
 def test_calls_that_share_the_extension_get_their_own_outcomes(run):
     async def scenario():
         async with leader() as replica:
