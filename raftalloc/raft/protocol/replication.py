@@ -127,12 +127,13 @@ class Replicator:
         connected = self._raft.connected
         for node in self._configurations.peers.values():
             if node in connected:
-                self._select(node, now)
+                # Pending reads need an acknowledgement even if no heartbeat is due.
+                self._select(node, now, force_heartbeat=bool(self._reads.pending))
             else:
                 self._forget(node)
         self._send(is_broadcast=True)
 
-    def _select(self, node: Peer, now: float) -> None:
+    def _select(self, node: Peer, now: float, *, force_heartbeat: bool = False) -> None:
         """Make a follower a recipient if the library has something that it may be sent."""
         journal = self._journal
         inflights = self._get_inflights(node)
@@ -142,8 +143,7 @@ class Replicator:
         if is_compacted:
             self._snapshots.send(node)
         takes_entries = is_behind and not is_compacted and inflights.is_open
-        # Pending reads need an acknowledgement even if no heartbeat is due.
-        if not (takes_entries or now >= inflights.heartbeat_at or self._reads.pending):
+        if not (takes_entries or now >= inflights.heartbeat_at or force_heartbeat):
             return
         inflights.heartbeat_at = now + self._raft.heartbeat_seconds
         if is_behind and not takes_entries:

@@ -66,6 +66,22 @@ def test_the_next_entry_carries_the_commit_index_instead():
     assert sent_commits(leader) == [(B, 3, 1), (C, 3, 1)]
 
 
+def test_pending_read_sends_a_full_follower_one_heartbeat_per_round():
+    leader = ScriptedReplica.leader([0, 1])
+    leader.connect()
+    replicator = leader.core.replicator
+    full = {"term": 1, "next_node_idx": 3, "success": True, "full": True}
+    replicator.on_append_response(B, full)
+    leader.core.applier.propose(b"x", lambda *_: None)
+    leader.tick()
+    leader.sent.clear()
+    leader.core.reads.read(lambda *_: None)
+    replicator.broadcast()
+    for _ in range(3):
+        replicator.on_append_response(B, full)
+    assert [message["entries"] for to, message in leader.sent if to == B] == [[]]
+
+
 def test_a_large_entry_is_answered_before_the_next_is_applied():
     leader, results = replicated(LARGE, LARGE)
     commit(leader)
