@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 
 START_SECONDS = 1_000.0
 BUSY_ITERATIONS_MAX = 100_000
+BUSY_WINDOW_SECONDS = 0.01
+"""Iterations are counted over this time, because a message storm still advances it a little."""
 
 
 class Livelock(Exception):
-    """Callbacks keep scheduling each other without letting time advance."""
+    """Callbacks keep scheduling each other while time barely advances."""
 
 
 class _Handle(list[Any]):
@@ -43,6 +45,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def __init__(self) -> None:
         self.now = START_SECONDS
         self._busy_iterations = 0
+        self._busy_since = self.now
         self.on_task: Callable[[asyncio.Task[Any], contextvars.Context], None] = lambda *_: None
         self.on_unhandled: Callable[[BaseException | None], None] = lambda _error: None
         """Called with each exception that asyncio would have logged."""
@@ -69,8 +72,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             raise Livelock(f"{BUSY_ITERATIONS_MAX} iterations at {self.now:.6f} s")
         if not self._ready:
             assert self._timers, "deadlock: no callback or timer is pending"
-            if self._timers[0][0] > self.now:
-                self.now, self._busy_iterations = self._timers[0][0], 0
+            self.now = max(self.now, self._timers[0][0])
+            if self.now >= self._busy_since + BUSY_WINDOW_SECONDS:
+                self._busy_since = self.now
+                self._busy_iterations = 0
             while self._timers and self._timers[0][0] <= self.now:
                 self._ready.append(heapq.heappop(self._timers)[2])
         ready = self._ready
