@@ -57,7 +57,7 @@ class OutageMeter:
     @property
     def may_need_extension(self) -> bool:
         """Whether a short stall ended so recently that an entry may be about to extend leases by it."""
-        # Such an entry starts within one latency. If it takes longer than another, that is a stall.
+        # Allow `LATENCY_SECONDS` each to propose and to commit it. A slower entry is a new stall.
         is_recent = self._clock.monotonic() - self._stalled_at <= 2 * LATENCY_SECONDS
         return self._short_seconds > 0 and is_recent
 

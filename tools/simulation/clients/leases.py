@@ -64,7 +64,7 @@ class LeaseWitness:
         self._world.count("lease-expired")
 
     async def _keep(self, renewal: Command) -> None:
-        """Count each interval from the send, as clients do: a retry may return an old outcome."""
+        """Count each interval from the send, like the Python client: a retry may return an old outcome."""
         loop = self._world.loop
         sent_at = loop.now
         while True:

@@ -212,7 +212,7 @@ class IntervalCapacity:
             if planned.is_active(time_ms):
                 subtract_plan(state, planned, free, device_free)
         if starts_claim and state.rules.open_ended_plans:
-            # A victim may be spared, so no other plan can count on what the claim leaves of it.
+            # A victim may be spared, so other plans must also fit if the victims keep running.
             certain, certain_devices = self._project_without_plans(time_ms, victims=False)
             np.minimum(free, certain, out=free)
             np.minimum(device_free, certain_devices, out=device_free)
