@@ -132,7 +132,9 @@ def test_replica_that_installs_a_snapshot_gets_the_past_states(run, tmp_path, fr
 
     async def scenario():
         async def snapshot_everywhere():
-            head = (await client.admin.status(endpoint=client.endpoints[0])).commit_index
+            # A follower may not know of the last grant yet, and would repeat its last snapshot.
+            statuses = [await client.admin.status(endpoint=each) for each in client.endpoints]
+            head = max(status.commit_index for status in statuses)
             for endpoint in client.endpoints:
                 await wait_for_status(
                     client, lambda status: status.applied_index >= head, endpoint=endpoint
