@@ -12,7 +12,7 @@ A replica that differs from a majority has diverged. If no majority emerges with
 
 A corrupt leader could create a corrupt majority by sending snapshots. `SnapshotVerifier` therefore
 holds a snapshot back until a majority of voters match both of the leader's digests at or after its
-index. If necessary, it requests a checkpoint through gossip and forces an entry at that time. After
+index. If necessary, it requests a checkpoint through gossip and forces an entry each second. After
 `VERIFY_TIMEOUT_SECONDS` without a dispute, the snapshot is sent anyway: the peers are down or run
 an incomparable version, and the cluster must still make progress.
 
@@ -356,6 +356,7 @@ class SnapshotVerifier:
         self._clock = clock
         self._waiting_since: float | None = None
         self._polled_at = 0.0
+        self._state_ms_before_wait = 0
 
     def can_send(self, index: int) -> bool:
         """Return whether the snapshot at `index` may be sent. The sender polls this."""
@@ -365,19 +366,26 @@ class SnapshotVerifier:
             self._waiting_since = None
             detector.requested_second = 0
             return True
-        if self._waiting_since is None or now - self._polled_at > POLL_IDLE_SECONDS:
+        if self._waiting_since is None or self._is_abandoned():
             self._waiting_since = now
+            self._state_ms_before_wait = self._engine.now_ms
         self._polled_at = now
         if now - self._waiting_since > VERIFY_TIMEOUT_SECONDS and not detector.is_disputed:
             logger.warning("sending unverified snapshot: no majority reported digests", index=index)
             return True
-        self._request_checkpoint()
+        # An idle state's time is old, so a checkpoint based on it would pass before peers hear of it.
+        if self._engine.now_ms > self._state_ms_before_wait:
+            self._request_checkpoint()
         return False
 
     def is_tick_due(self, now_ms: int) -> bool:
-        """Return whether an entry is needed to trigger the requested checkpoint."""
-        wanted_ms = self._detector.requested_second * CHAIN_INTERVAL_MS
-        return wanted_ms > self._engine.now_ms and wanted_ms <= now_ms
+        """Return whether an entry is needed to keep the state's time current during a wait."""
+        if self._waiting_since is None or self._is_abandoned():
+            return False
+        return now_ms // CHAIN_INTERVAL_MS > self._engine.now_ms // CHAIN_INTERVAL_MS
+
+    def _is_abandoned(self) -> bool:
+        return self._clock.monotonic() - self._polled_at > POLL_IDLE_SECONDS
 
     def _request_checkpoint(self) -> None:
         second = self._engine.now_ms // CHAIN_INTERVAL_MS

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.service.peers.divergence import (
     CHAIN,
     CHECKPOINT_LEAD_SECONDS,
@@ -37,6 +39,13 @@ def gossip_to(sender: GossipingReplica, name: str, *receivers: GossipingReplica)
         receiver.gossip.receive(name, sender.gossip.build_message())
 
 
+def request_checkpoint(verifier: SnapshotVerifier, *members: GossipingReplica) -> None:
+    """Poll before and after entry 1, from whose time the checkpoint is chosen."""
+    assert not verifier.can_send(1)
+    apply_entries(1, 1_000_000, *members)
+    assert not verifier.can_send(1)
+
+
 def test_single_voter_needs_no_confirmation(run_scenario: RunScenario):
     async def scenario(make: Make) -> None:
         replica = await make(1)
@@ -51,8 +60,7 @@ def test_snapshot_is_verified_by_a_later_matching_checkpoint(run_scenario: RunSc
     async def scenario(make: Make) -> None:
         leader, other = await make(3), await make(3)
         verifier = verifier_of(leader, "n2", "n3")
-        apply_entries(1, 1_000_000, leader, other)
-        assert not verifier.can_send(1)
+        request_checkpoint(verifier, leader, other)
         requested_second = leader.digests.requested_second
         assert requested_second == 1000 + CHECKPOINT_LEAD_SECONDS
         assert not verifier.is_tick_due(1_000_000)
@@ -73,11 +81,49 @@ def test_snapshot_is_verified_by_a_later_matching_checkpoint(run_scenario: RunSc
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize("idle_ms", [0, 900, 2500, 3_600_000])
+@pytest.mark.parametrize("gossip_step", [0, 5, 9])
+@pytest.mark.parametrize("tick_step", [0, 4, 9])
+def test_idle_cluster_verifies_a_snapshot(run_scenario, idle_ms, gossip_step, tick_step):
+    """The sender polls ten times a second. Gossip and the ticker each run once a second."""
+
+    async def scenario(make: Make) -> None:
+        leader, other = await make(3), await make(3)
+        verifier = verifier_of(leader, "n2", "n3")
+        apply_entries(1, 1_000_000, leader, other)
+        step = 0
+        while not verifier.can_send(1):
+            now_ms = 1_000_000 + idle_ms + 100 * step
+            if step % 10 == gossip_step:
+                gossip_to(leader, "n1", other)
+                gossip_to(other, "n2", leader)
+            if step % 10 == tick_step and verifier.is_tick_due(now_ms):
+                apply_entries(leader.replica.engine.index + 1, now_ms, leader, other)
+            leader.clock.seconds += 0.1
+            step += 1
+        assert leader.digests.is_verified(1)
+        assert not verifier.is_tick_due(now_ms + 60_000)
+
+    run_scenario(scenario)
+
+
+def test_ticks_stop_when_the_transfer_is_abandoned(run_scenario: RunScenario):
+    async def scenario(make: Make) -> None:
+        leader = await make(3)
+        verifier = verifier_of(leader, "n2", "n3")
+        assert not verifier.can_send(1)
+        assert verifier.is_tick_due(1_000_000)
+        leader.clock.seconds += 60
+        assert not verifier.is_tick_due(1_060_000)
+
+    run_scenario(scenario)
+
+
 def test_corrupted_leader_sends_no_snapshot_and_detects_its_divergence(run_scenario: RunScenario):
     async def scenario(make: Make) -> None:
         leader, *others = [await make(3) for _ in range(3)]
         verifier = verifier_of(leader, "n2", "n3")
-        apply_entries(1, 1_000_000, leader, *others)
+        request_checkpoint(verifier, leader, *others)
         leader.replica.engine.state.token ^= 1
         assert not verifier.can_send(1)
         gossip_to(leader, "n1", *others)
@@ -96,7 +142,7 @@ def test_wait_for_silent_peers_times_out_unless_there_is_a_dispute(run_scenario:
     async def scenario(make: Make) -> None:
         leader, other = await make(3), await make(3)
         verifier = verifier_of(leader, "n2", "n3")
-        apply_entries(1, 1_000_000, leader, other)
+        request_checkpoint(verifier, leader, other)
         seconds = 0.0
         while seconds <= VERIFY_TIMEOUT_SECONDS:
             assert not verifier.can_send(1)
@@ -135,8 +181,7 @@ def test_learners_cannot_verify_a_snapshot(run_scenario: RunScenario):
     async def scenario(make: Make) -> None:
         leader, learner = await make(4), await make(4)
         verifier = verifier_of(leader, "n2", "n3")
-        apply_entries(1, 1_000_000, leader, learner)
-        assert not verifier.can_send(1)
+        request_checkpoint(verifier, leader, learner)
         gossip_to(leader, "n1", learner)
         apply_entries(2, 1_000_000 + CHECKPOINT_LEAD_SECONDS * 1000, leader, learner)
         gossip_to(learner, "n4", leader)
