@@ -45,8 +45,10 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
         return False
     if settings.preemption == NO_PREEMPTION and settings.reclaim == NO_RECLAIM:
         return False
-    if 0 < queued.duration_ms <= settings.min_run_ms + settings.grace_ms:
-        return False  # It ends before a preemption could end it.
+    # The grace period is no protection, since an agent may stop as soon as it is notified.
+    protected_ms = settings.min_run_ms + (0 if state.rules.prompted_searches else settings.grace_ms)
+    if 0 < queued.duration_ms <= protected_ms:
+        return False  # It ends before it could be preempted.
     if queued.request_id in state.planned_starts.claims:
         return False  # It is a preemptor itself, and keeps what its victims free.
     # An overdue request may need no more than its minimum run time, so yielding could starve it.

@@ -66,6 +66,14 @@ def test_request_that_cannot_be_preempted_keeps_its_turn(low, high):
     assert (granted[0], victims) == ("low", [])
 
 
+@pytest.mark.parametrize("duration_ms", [80_000, 90_000])
+@pytest.mark.parametrize(("rules", "victims"), [(6, []), (5, ["low"])])
+def test_request_that_would_end_within_its_grace_period_yields(duration_ms, rules, victims):
+    low = request("low", c.LOW, duration_ms=duration_ms)
+    _, notified = compete([FIFO], low, request("high", c.HIGH), rules=rules)
+    assert notified == victims
+
+
 def compete_for_planned_node(settings, **options):
     """Plan LOW's start on a busy node, queue HIGH behind it, and free the node early."""
     running = allocate("running", cpu=3, duration_ms=HOUR, protected=True)
