@@ -27,6 +27,7 @@ from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.size_options import as_placed
 from raftalloc.core.scheduler.turn import Turn
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
@@ -67,9 +68,12 @@ def find_preemptor(
     rivals = _strongest(state, slots)
     # Follow the chain: a preemptor in turn yields to one that could preempt it.
     chosen = pending
+    victim = _as_granted(state, pending.queued)
     for head in _heads(state, rivals[candidates[rivals]]):
-        if could_evict(state, head.queued, chosen.queued) and _can_start(state, head.queued):
+        rival = _as_granted(state, head.queued)
+        if could_evict(state, rival, victim) and _can_start(state, head.queued):
             chosen = head
+            victim = rival
     return None if chosen is pending else chosen
 
 
@@ -102,6 +106,16 @@ def awaits_search(state: State, pending: PendingRequest, turn: Turn) -> bool:
         and not _can_start(state, head.queued)
         for head in _heads(state, _strongest(state, _rival_slots(state, queued)))
     )
+
+
+def _as_granted(state: State, queued: Queued) -> Queued:
+    """Return the option that a request would get now, since its amounts decide who may reclaim."""
+    has_options = queued.terms.has_open_share or queued.terms.alternatives
+    reclaims = state.queue.settings.reclaim != NO_RECLAIM
+    if not (has_options and reclaims and state.rules.prompted_searches):
+        return queued
+    result = try_start(state, queued, compile_pending(state, queued))
+    return queued if isinstance(result, Blocked) else as_placed(queued, result[0])
 
 
 def _is_blocked_only_by(state: State, queued: Queued, plan: PlannedStart) -> bool:

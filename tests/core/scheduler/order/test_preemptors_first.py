@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting, Promised, Queued
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from tests.core.support.commands import allocate, node, quota_with
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
@@ -38,6 +38,14 @@ def test_rules_2_grant_and_then_preempt():
 
 def test_owner_starts_before_a_borrower_of_higher_priority():
     assert compete(RECLAIM, request("other", c.HIGH), request("owner", c.LOW)) == (["owner"], [])
+
+
+@pytest.mark.parametrize(("rules", "victims"), [(6, []), (5, ["other"])])
+def test_owner_starts_first_if_the_option_that_fits_is_within_its_nominal(rules, victims):
+    smaller = PlacementSpec(alternatives=(Alternative((("cpu", 4),)),))
+    owner = allocate("owner", cpu=8, priority=c.LOW, wait_ms=DAY, terms=smaller)
+    _, notified = compete(RECLAIM, request("other", c.HIGH), owner, rules=rules)
+    assert notified == victims
 
 
 def test_smaller_borrower_starts_first_under_fair_reclaim():
