@@ -1,7 +1,8 @@
 """Decide whom a request may preempt: lower priorities, and quotas that borrow what it lacks.
 
 Priority preemption needs a strictly lower grade. If reclaim is enabled, it must also leave other
-quotas their nominal amounts, which they would otherwise take back.
+quotas their nominal amounts, which they would otherwise take back. Likewise, from rules 6, a
+subpriority takes nothing that `fair` reclaim, which compares only priority classes, would take back.
 
 Reclaim compares the two sides of the quota tree in which the request and the victim lie. The
 request counts as already charged.
@@ -50,7 +51,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
 from raftalloc.core.quota.model_usage import Parts, unreserved_charges
-from raftalloc.core.state.quotas.shares import SharePath, compare_share_paths
+from raftalloc.core.state.quotas.shares import ZERO_SHARE, SharePath, compare_share_paths
 from raftalloc.core.state.root import State
 
 
@@ -100,6 +101,7 @@ class VictimPolicy:
         self._grade = preemptor_grade(queued)
         self._quota = state.quotas.charged_row(queued.agent_type)
         self._kinds = list(demand.totals(members))
+        self._indivisible_demand = demand.totals(members if queued.gang else 1)
         self.reclaims = state.queue.settings.reclaim != NO_RECLAIM
         self._is_fair = state.queue.settings.reclaim == RECLAIM_FAIR
         # Two views of quota usage with the request charged. In `_initial`, its victims still run. In
@@ -211,7 +213,9 @@ class VictimPolicy:
             borrower_row, _ = path[0]
             return self._state.quotas.names[borrower_row]
         # `Mode.below_nominal` is only for owners. Priority alone never takes another's nominal quota.
-        return "" if by_priority and not loss.kinds_below_nominal else None
+        if not by_priority or loss.kinds_below_nominal:
+            return None
+        return None if self._could_be_reclaimed_by(side, victims[0], loss) else ""
 
     def _with_models(self, kinds: Kinds) -> Kinds:
         """Add the request's model kinds to a shortage of GPUs, so that their owner may reclaim."""
@@ -242,6 +246,22 @@ class VictimPolicy:
         if self._state.allocations.get(victim, "priority") > self._priority:
             return False
         return is_fair_preemption(self._initial.share(side), loss.share_before, loss.share_after)
+
+    def _could_be_reclaimed_by(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
+        """Return whether `fair` reclaim would let a requeued victim take from the request's side."""
+        if not (self._is_fair and self._state.rules.prompted_searches):
+            return False
+        if self._state.allocations.get(victim, "priority") < self._priority:
+            return False
+        reclaimed = self._current.fork()
+        reclaimed.charge(self._quota, self._indivisible_demand.items(), -1)
+        own_share = self._current.share(side)
+        remaining_share = reclaimed.share(side)
+        if compare_share_paths(remaining_share, (ZERO_SHARE,)) > 0:
+            remaining_share = (
+                own_share  # The victim could take other work, which may be very small.
+            )
+        return is_fair_preemption(loss.share_before, own_share, remaining_share)
 
     def _charged_parts(self, victims: list[int]) -> list[tuple[int, int]]:
         """Return the `(kind, amount)` pairs for which victims are charged to their quota."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftalloc.core.model import commands
@@ -12,24 +14,29 @@ from raftalloc.core.model.commands import (
     SetQueue,
 )
 from raftalloc.core.model.events import Granted, Preempting, Queued
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from tests.core.support.commands import node, vector
-from tests.core.support.harness import Harness
+from tests.core.support.commands import allocate, node, vector
+from tests.core.support.harness import DAY, HOUR, Harness
 from tests.marks import campaign
 from tools.support.choices import RandomSource, SeededRandom
 
 CORE, GB = 1000, 1024
 SEARCH_INTERVAL_MS = 15_002
 ROUNDS_MAX = 60
+FAIR = SetQueue(preemption=commands.LOWER_PRIORITY, reclaim=commands.RECLAIM_FAIR)
 
 
-def run_until_stable(seed: int) -> Harness:
+def run_until_stable(seed: int, *, with_subpriorities: bool = False) -> Harness:
     """Submit random requests, then tick until two victim searches change nothing."""
     rng = SeededRandom(seed)
     harness = Harness(*_random_setup(rng), now_ms=1001, replicas=None)
     names = [name for name in harness.state.quotas.names if len(name) == 1]
     for _ in range(rng.choice(range(3, 8))):
-        harness.submit_at(harness.now_ms + 1, _request(rng, rng.choice(names)))
+        request = _request(rng, rng.choice(names))
+        if with_subpriorities:
+            request = replace(request, terms=_terms(rng.choice((None, 0, 1, 2))))
+        harness.submit_at(harness.now_ms + 1, request)
     idle_rounds = 0
     for _ in range(ROUNDS_MAX):
         harness.submit_at(harness.now_ms + SEARCH_INTERVAL_MS, commands.Tick())
@@ -102,6 +109,58 @@ def _request(rng: RandomSource, name: str) -> Allocate:
     return Allocate(name, name, "w", priority, vector(demand), wait_ms=10**12, requeue=True)
 
 
+def _terms(subpriority: int | None) -> PlacementSpec:
+    return PlacementSpec(has_subpriority=subpriority is not None, subpriority=subpriority or 0)
+
+
+def _job(team, subpriority, cpu=1):
+    return allocate(team, cpu=cpu, terms=_terms(subpriority), wait_ms=DAY, requeue=True)
+
+
+def _victims_of_one_more_job(running, *, rules=6):
+    """Fill a node with `(team, subpriority)` jobs, and queue one of subpriority 9 for `high`."""
+    jobs = [_job(*each) for each in running]
+    harness = Harness(FAIR, node("n", cpu=len(jobs)), *jobs, rules=rules)
+    harness.submit(_job("high", 9))
+    harness.advance(HOUR)
+    return harness.values(Preempting, "agent_id")
+
+
+@pytest.mark.parametrize(
+    "running",
+    [
+        [("high", 9), ("low", 0)],
+        [*[("high", 9)] * 2, *[("plain", None)] * 2, ("low", 0)],
+    ],
+    ids=["two_teams", "three_teams"],
+)
+def test_subpriority_takes_nothing_that_fair_reclaim_would_take_back(running):
+    assert _victims_of_one_more_job(running) == []
+    assert len(_victims_of_one_more_job(running, rules=5)) > 20
+
+
+def test_subpriority_takes_nothing_if_the_victim_would_reclaim_a_smaller_job():
+    running = _job("high", 2, cpu=1), _job("low", 0, cpu=3)
+    harness = Harness(FAIR, node("n", cpu=6), *running, _job("high", 1, cpu=3))
+    harness.advance(HOUR)
+    assert harness.events(Preempting) == []
+
+
+def test_subpriority_decides_between_equal_shares():
+    assert _victims_of_one_more_job([("low", 0)]) == ["low"]
+
+
+def test_larger_borrower_preempts_its_own_lower_subpriority():
+    assert _victims_of_one_more_job([("high", 5), ("low", 0)]) == ["high"]
+
+
+def test_smaller_borrower_starts_before_a_higher_subpriority():
+    harness = Harness(FAIR, node("n", cpu=1), _job("high", 9), _job("low", 0), _job("high", 9))
+    harness.submit(node("new", cpu=1))
+    harness.advance(HOUR)
+    assert harness.values(Granted, "agent_id") == ["high", "low"]
+
+
 @pytest.mark.parametrize(
     "seed",
     [15_159, 22_441, 23_822, 3_691],
@@ -112,9 +171,11 @@ def test_former_cycle_terminates(seed):
 
 
 @pytest.mark.heavy
-def test_no_victim_preempts_its_preemptor():
+@pytest.mark.parametrize("with_subpriorities", [False, True])
+def test_no_victim_preempts_its_preemptor(with_subpriorities):
     victims = [
-        assert_no_cycle(run_until_stable(seed)) for seed in range(campaign(short=150, long=10_000))
+        assert_no_cycle(run_until_stable(seed, with_subpriorities=with_subpriorities))
+        for seed in range(campaign(short=150, long=10_000))
     ]
     assert sum(map(bool, victims)) > 20
     assert sum(victims) > 30

@@ -78,9 +78,16 @@ def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:
         if _is_within_nominal(state, preemptor, victim):
             return True  # The preemptor would reclaim its own share.
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(preemptor, victim):
-        return True
+        # A subpriority takes nothing that the victim would reclaim.
+        return not (
+            state.rules.prompted_searches and _could_reclaim_fairly(state, victim, preemptor)
+        )
+    return _could_reclaim_fairly(state, preemptor, victim)
+
+
+def _could_reclaim_fairly(state: State, preemptor: Queued, victim: Queued) -> bool:
     return (
-        settings.reclaim == RECLAIM_FAIR
+        state.queue.settings.reclaim == RECLAIM_FAIR
         and preemptor.priority >= victim.priority
         and _has_lower_share(state, preemptor, victim)
     )
