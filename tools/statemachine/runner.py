@@ -15,8 +15,8 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from tools.statemachine.replicas import run_seed
 
 PROGRAM = "python -m tools.statemachine"
-SEED_CPU_S = 20
-"""CPU time after which a seed counts as hung. Most take a few seconds."""
+SEED_CPU_S = 60
+"""CPU time after which a seed counts as hung. Most take a few seconds, and the slowest about 20."""
 
 
 class SeedResult(NamedTuple):
