@@ -2,7 +2,7 @@
 
 Priority preemption needs a strictly lower grade. If reclaim is enabled, it must also leave other
 quotas their nominal amounts, which they would otherwise take back. Likewise, from rules 6, a
-subpriority takes nothing that `fair` reclaim, which compares only priority classes, would take back.
+higher subpriority does not preempt if `fair` reclaim, which ignores subpriorities, could undo it.
 
 Reclaim compares the two sides of the quota tree in which the request and the victim lie. The
 request counts as already charged.
@@ -258,9 +258,8 @@ class VictimPolicy:
         own_share = self._current.share(side)
         remaining_share = reclaimed.share(side)
         if compare_share_paths(remaining_share, (ZERO_SHARE,)) > 0:
-            remaining_share = (
-                own_share  # The victim could take other work, which may be very small.
-            )
+            # The side borrows for other work too. Assume that the victim reclaims a very small job.
+            remaining_share = own_share
         return is_fair_preemption(loss.share_before, own_share, remaining_share)
 
     def _charged_parts(self, victims: list[int]) -> list[tuple[int, int]]:

@@ -78,7 +78,7 @@ def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:
         if _is_within_nominal(state, preemptor, victim):
             return True  # The preemptor would reclaim its own share.
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(preemptor, victim):
-        # A subpriority takes nothing that the victim would reclaim.
+        # A higher subpriority does not preempt if fair reclaim could undo it.
         return not (
             state.rules.prompted_searches and _could_reclaim_fairly(state, victim, preemptor)
         )
