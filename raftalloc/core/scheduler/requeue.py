@@ -12,7 +12,7 @@ it would return overdue and overtake every request made since. It never ranks ah
 preemptor, which `Queued.behind` names (see `order.ranking`).
 
 Only victims ended at their grace deadline are requeued. A release during the grace period means
-that the work is finished.
+that the work is finished, as does the end of its own duration.
 
 For example, a gang of 3 is preempted as a whole. Its first two members end without a new request, and
 the third requeues all 3. If only one member is preempted, it returns alone.
@@ -20,9 +20,12 @@ the third requeues all 3. If only one member is preempted, it returns alone.
 
 from __future__ import annotations
 
+import numpy as np
+
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
+from raftalloc.core.preemption.notices import has_finished_in_time
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
@@ -55,24 +58,27 @@ def _members_to_requeue(state: State, row: int) -> int:
     if not gang_size:
         return 1
     # The saved request (`wish`) names the gang, so its members share one string ID.
-    preempt_times = columns["preempt_ms"][columns["wish"] == saved_id]
+    members = np.flatnonzero(columns["wish"] == saved_id)
     # `preempt_ms` is the deadline of a victim, and 0 for a member that keeps running.
-    if not preempt_times.all():
+    if not columns["preempt_ms"][members].all():
         return 1
-    # Ended members have left the table, so a single match is this allocation.
-    return gang_size if len(preempt_times) == 1 else 0
+    # Ended members have left the table, and finished ones will requeue nothing.
+    is_last = all(member == row or has_finished_in_time(state, int(member)) for member in members)
+    return gang_size if is_last else 0
 
 
 def build_requeued_request(state: State, row: int) -> Queued | None:
     """Build the new request of the victim in `row`, which must still be in the table.
 
-    Return None if it did not opt in, the queue is full, or its replacement or a later member of its
-    gang stands in for it.
+    Return None if it did not opt in, it has finished, the queue is full, or its replacement or a later
+    member of its gang stands in for it.
     """
     allocations = state.allocations
     strings = state.strings
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= pending.PENDING_MAX:
+        return None
+    if has_finished_in_time(state, row):
         return None
     # A migrating allocation has a replacement on another node. That is uncharged while this one still
     # bears the quota charge for both.

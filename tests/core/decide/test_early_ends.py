@@ -106,6 +106,18 @@ def test_cancelled_reservation_leaves_its_draws_a_grace_period(draw, requeued):
     assert requeued_counts(harness) == requeued
 
 
+@pytest.mark.parametrize("ends_ms", [MINUTE + GRACE // 2, MINUTE + GRACE])
+def test_draw_that_finishes_in_its_grace_period_is_not_requeued(ends_ms):
+    shared = reserve("owner", cpu=8, start_ms=0, duration_ms=HOUR, shared_with=("a",))
+    draw = replace(WORK, duration_ms=ends_ms - SECOND)
+    harness = Harness(node("n", cpu=8), quota("a", cpu=1), shared, draw)
+    harness.submit_at(MINUTE, c.CancelReservation(1))
+    harness.advance(MINUTE)
+    assert notices(harness) == [(MINUTE, ends_ms)]
+    assert ends(harness) == [(ends_ms, e.DURATION_ENDED)]
+    assert requeued_counts(harness) == []
+
+
 @pytest.mark.parametrize(
     ("removed", "last_end"),
     [("n", (SECOND + GRACE, e.PREEMPTED)), ("nm", (SECOND, e.NODE_REMOVED))],
