@@ -7,6 +7,7 @@ or `--table`, it exits with 1 if a mutant is not caught.
 from __future__ import annotations
 
 import argparse
+import copy
 import functools
 import gc
 import itertools
@@ -190,11 +191,15 @@ def _table(arguments: argparse.Namespace) -> int:
     say("| mutant | defect | description | caught by | after seeds | scripted schedule |")
     say("|---|---|---|---|---|---|")
     for mutant in MUTANTS.values():
-        report = campaign(arguments, mutant.name, _selected_faults(arguments, mutant.name))
-        oracle = report["violations"][0]["oracle"] if report["violations"] else "-"
-        after = report["found_after_seeds"] or f"not in {report['seeds']}"
         with apply_mutant(mutant.name):
             schedule = first_failing_schedule()
+        search = copy.copy(arguments)
+        if schedule and arguments.seeds is None and not arguments.minutes:
+            search.seeds = 0  # The mutant is caught already, and its seeds could take many minutes.
+        report = campaign(search, mutant.name, _selected_faults(arguments, mutant.name))
+        oracle = report["violations"][0]["oracle"] if report["violations"] else "-"
+        missed = f"not in {report['seeds']}" if report["seeds"] else "not run"
+        after = report["found_after_seeds"] or missed
         columns = (mutant.name, mutant.defect, mutant.description, oracle, after, schedule or "-")
         say(f"| {' | '.join(str(column) for column in columns)} |")
         rows.append({**report, "schedule": schedule or None})
@@ -242,7 +247,11 @@ def _parse() -> argparse.Namespace:
         choices=["", *MUTANTS],
         help="remove one safeguard",
     )
-    parser.add_argument("--table", action="store_true", help="try every mutant")
+    parser.add_argument(
+        "--table",
+        action="store_true",
+        help="try every mutant; with --seeds or --minutes, run seeds even if a schedule catches it",
+    )
     parser.add_argument("--json", default="", metavar="FILE", help="write the report; - is stdout")
     parser.add_argument("--verbose", "-v", action="store_true", help="print a line per seed")
     return parser.parse_args()
