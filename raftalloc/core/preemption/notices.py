@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.model.events import Event, Preempting, Spared
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.state.root import State
 
@@ -43,21 +42,6 @@ def awaits_release(state: State, row: int) -> bool:
     if not saved_id:
         return False
     return decode_saved_request(state.strings.text(saved_id)).terms.await_release
-
-
-def has_finished_in_time(state: State, row: int) -> bool:
-    """Return whether a victim's own duration has ended, no later than its deadline."""
-    get = state.allocations.get
-    ends_ms = get(row, "ends_ms")
-    has_ended = 0 < ends_ms <= min(get(row, "preempt_ms"), state.now_ms)
-    if not (has_ended and state.rules.announced_ends):
-        return False
-    is_draw = get(row, "reservation_id") or get(row, "preemptor") == FOR_CLOSED_WINDOW
-    if not (is_draw or get(row, "end_imposed")):
-        return True
-    # A reservation may have set this end, so compare it with the requested one.
-    saved_id = get(row, "wish")
-    return bool(saved_id) and decode_saved_request(state.strings.text(saved_id)).end_ms == ends_ms
 
 
 def renew_notice(state: State, row: int) -> Iterator[Event]:

@@ -23,9 +23,9 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
-from raftalloc.core.preemption.notices import has_finished_in_time
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
@@ -43,6 +43,21 @@ def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueS
         duration_ms=queued.duration_ms,
         terms=queued.terms,
     )
+
+
+def has_finished_in_time(state: State, row: int) -> bool:
+    """Return whether a victim's own duration has ended, no later than its deadline."""
+    get = state.allocations.get
+    ends_ms = get(row, "ends_ms")
+    has_ended = 0 < ends_ms <= min(get(row, "preempt_ms"), state.now_ms)
+    if not (has_ended and state.rules.announced_ends):
+        return False
+    is_draw = get(row, "reservation_id") or get(row, "preemptor") == FOR_CLOSED_WINDOW
+    if not (is_draw or get(row, "end_imposed")):
+        return True
+    # A reservation may have set this end, so compare it with the requested one.
+    saved_id = get(row, "wish")
+    return bool(saved_id) and decode_saved_request(state.strings.text(saved_id)).end_ms == ends_ms
 
 
 def _members_to_requeue(state: State, row: int) -> int:
