@@ -11,8 +11,8 @@ The new request has the original demand, full duration and wait timeout. Its age
 it would return overdue and overtake every request made since. It never ranks ahead of its pending
 preemptor, which `Queued.behind` names (see `order.ranking`).
 
-Only victims ended at their grace deadline are requeued. A release during the grace period means
-that the work is finished, as does the end of its own duration.
+Only victims ended at their grace deadline are requeued. A victim that is released during the grace
+period, or whose duration ends in it, has finished its work.
 
 For example, a gang of 3 is preempted as a whole. Its first two members end without a new request, and
 the third requeues all 3. If only one member is preempted, it returns alone.

@@ -2,11 +2,12 @@
 
 import pytest
 
-from raftalloc.core.model.commands import Renew, Tick
+from raftalloc.core.model.commands import LOWER_PRIORITY, Renew, SetQueue, Tick
 from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Ended, Granted, Queued
+from raftalloc.core.model.rules import RULES_5
 from tests.core.preemption.harness import GRACE, PreemptionHarness, low, urgent
 from tests.core.support.commands import node
-from tests.core.support.harness import HOUR
+from tests.core.support.harness import HOUR, Harness
 
 START_MS = 1_000
 NOTICE_MS = 10_000
@@ -65,3 +66,14 @@ def test_gang_is_requeued_once_if_any_member_is_cut_short(member):
     harness.submit_at(NOTICE_MS, Renew(grant.allocation_id, grant.token, "job", extension_ms=HOUR))
     harness.submit_at(DEADLINE_MS, Tick())
     assert requeued_counts(harness) == [3]
+
+
+def test_rules_5_requeue_a_victim_whose_duration_ends_at_its_deadline():
+    settings = SetQueue(preemption=LOWER_PRIORITY, grace_ms=GRACE, min_run_ms=0)
+    harness = Harness(settings, node("a", cpu=2), rules=RULES_5)
+    job = low("job", cpu=1, duration_ms=DEADLINE_MS - START_MS, requeue=True, wait_ms=HOUR)
+    harness.submit_at(START_MS, job, low("endless", cpu=1))
+    harness.submit_at(NOTICE_MS, urgent(cpu=2))
+    harness.submit_at(DEADLINE_MS, Tick())
+    assert end_reasons(harness) == [PREEMPTED]
+    assert requeued_counts(harness) == [1]
