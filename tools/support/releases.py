@@ -14,9 +14,10 @@ RELEASES = {
     "0.3.0": "7b53df51",
     "0.4.0": "edde2313",
     "0.5.0": "3016cb5d",
+    "0.6.0": "ee12ab12",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
-RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5}
+RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
 """The newest rules version of each release."""
 
 

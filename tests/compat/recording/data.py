@@ -48,6 +48,8 @@ STEPS = (
     ("submit cpu=4 memory=8 api_quota=1000 --agent auditor_1 --workflow audit --key first", 0),
     ("submit cpu=1 --count 2 --gang --agent trainer_1 --workflow training", 0),
     ("submit cpu=2 matlab=1 --agent trainer_3 --workflow finished", 0),
+    ("node register sized cpu=1 --gpu L4:1 --attribute gpu.memory_gb=24", 0),
+    ("submit gpu=6Gi --agent viewer-7d9f8b6c5-x2k9p --workflow inference", 0),
     ("admin snapshot", 0),
     ("submit cpu=6 --agent auditor_2 --workflow audit --key rejected", 1),
     ("quota set secure cpu=3", 0),
