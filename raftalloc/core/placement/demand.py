@@ -8,10 +8,19 @@ from functools import cached_property
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.commands import BEST_FIT, FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
+from raftalloc.core.model.commands import (
+    BEST_FIT,
+    FGD,
+    IN,
+    LEAST_WASTE,
+    POLICY_NUMBERS,
+    SPREAD,
+    WORST_FIT,
+    Constraint,
+)
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
-from raftalloc.core.model.quantities import GPU, NODE, Vector
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
@@ -39,6 +48,7 @@ class Demand:
         roles: If a gang's members differ, every demand and its number of members, starting with
             this one. Otherwise empty.
         node_limits: If not empty, the only fleet rows that members may use, each with its most members.
+        packs_shares: Whether a share of a GPU takes the fullest card even under a policy that spreads.
     """
 
     resources: Vector
@@ -56,6 +66,7 @@ class Demand:
     model_parts: tuple[tuple[int, int], ...] = ()
     roles: tuple[tuple[Demand, int], ...] = ()
     node_limits: tuple[tuple[int, int], ...] = ()
+    packs_shares: bool = False
 
     @cached_property
     def cards(self) -> tuple[tuple[str, ...], tuple[int, ...]]:
@@ -130,6 +141,19 @@ class Demand:
         if not self.spec.scorers:
             return self.policy in _FRAGMENTATION_POLICIES
         return any(policy in _FRAGMENTATION_POLICIES for policy, _ in self.scorers)
+
+
+def spreads_share(state: State, demand: Demand) -> bool:
+    """Return whether a member is a share of a GPU that takes the emptiest card.
+
+    In a combination of policies, `spread` and `worst_fit` need over half of the weight.
+    """
+    if not (state.rules.spread_shares and 0 < demand.gpu < DEVICE_UNITS):
+        return False
+    if demand.packs_shares or demand.is_fragmentation_aware:
+        return False
+    spreading = sum(weight for policy, weight in demand.scorers if policy in (SPREAD, WORST_FIT))
+    return 2 * spreading > sum(weight for _, weight in demand.scorers)
 
 
 def compile_demand(

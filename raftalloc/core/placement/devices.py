@@ -1,7 +1,8 @@
 """Select GPU devices within a node, restricted to the requested models.
 
 GPU amounts are in units of a thousandth of a device. An amount below 1000 is a fraction of one
-device and uses best fit. Larger amounts take the lowest-numbered devices that are entirely free.
+device and uses best fit, unless its policy spreads. Larger amounts take the lowest-numbered devices
+that are entirely free.
 
 For example, four devices have 1000, 600, 400 and 1000 units free. A request for 500 takes device 1,
 and one for 2000 takes devices 0 and 3. A request for 3000 does not fit, although 3000 are free.
@@ -17,8 +18,10 @@ from numpy.typing import NDArray
 
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.placement.demand import Demand, spreads_share
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.fleet.node_search import pick_devices
+from raftalloc.core.state.root import State
 
 INFEASIBLE = 1 << 40
 """A shortfall larger than any node's GPU capacity."""
@@ -69,6 +72,13 @@ def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:
     smallest_first = np.sort(np.where(models, missing, INFEASIBLE), axis=1)
     total: Column = smallest_first[:, :count].sum(axis=1)
     return np.minimum(total, INFEASIBLE)
+
+
+def choose_by_policy(state: State, demand: Demand, free: Column, models: Mask) -> Devices | None:
+    """Select a member's devices as `choose_devices` does, but the emptiest for a share that spreads."""
+    if spreads_share(state, demand):
+        models = models & (free == free[models].max(initial=0))
+    return choose_devices(free, models, demand.gpu)
 
 
 def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices | None:

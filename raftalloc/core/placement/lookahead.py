@@ -30,7 +30,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.devices import Devices, choose_devices
+from raftalloc.core.placement.devices import Devices, choose_by_policy
 from raftalloc.core.placement.fragmentation import least_fragmenting_device
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import TimePoint, booked_profile, spare_table, time_points
@@ -216,7 +216,7 @@ def fit_for_duration(
     if demand.gpu < DEVICE_UNITS and demand.is_fragmentation_aware:
         device = least_fragmenting_device(state, capacity, row, demand, device_free)
         return ((device, demand.gpu),) if device >= 0 else None
-    return choose_devices(device_free, state.fleet.model_mask(*demand.cards)[row], demand.gpu)
+    return choose_by_policy(state, demand, device_free, state.fleet.model_mask(*demand.cards)[row])
 
 
 def _fits_without_gpus(

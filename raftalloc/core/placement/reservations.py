@@ -18,7 +18,7 @@ from raftalloc.core.model.events import CORDONED, ReservationDefined, Reservatio
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.placement.devices import choose_devices
+from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import choose_node
@@ -98,7 +98,7 @@ def place_reservation(
     if not demand.gpu:
         return Placement(row, suppliers, ())
     models = state.fleet.model_mask(demand.models)[row]
-    devices = choose_devices(capacity.device_free[row], models, demand.gpu)
+    devices = choose_by_policy(state, demand, capacity.device_free[row], models)
     assert devices is not None, "a feasible node lacks the requested devices"
     return Placement(row, suppliers, devices)
 

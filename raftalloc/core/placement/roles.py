@@ -16,7 +16,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core.model.placement_spec import GANG_SPREAD
-from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.demand import Demand, spreads_share
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import members_per_node, place_gang
@@ -30,6 +30,17 @@ def place_roles(
     state: State, capacity: FreeCapacity, demand: Demand, end_ms: int
 ) -> list[Placement] | None:
     """Return a placement for every member, in member order, or None."""
+    placements = _search_orders(state, capacity, demand, end_ms)
+    if placements is None and any(spreads_share(state, role) for role, _ in demand.roles):
+        # One role's shares, each on a card of its own, may have left no card for another role.
+        packed = tuple((replace(role, packs_shares=True), count) for role, count in demand.roles)
+        return _search_orders(state, capacity, replace(demand, roles=packed), end_ms)
+    return placements
+
+
+def _search_orders(
+    state: State, capacity: FreeCapacity, demand: Demand, end_ms: int
+) -> list[Placement] | None:
     spare = [_spare_thousandths(state, capacity, role, count) for role, count in demand.roles]
     if min(spare) < 0:  # Some role does not fit even alone.
         return None

@@ -128,6 +128,10 @@ class Request:
         names = [name for name, _ in self.terms.scorers] or [commands.POLICY_NAMES[self.policy]]
         return "fgd" in names or "least_waste" in names
 
+    def spreads(self) -> bool:
+        weights = self.terms.scorers or [(commands.POLICY_NAMES[self.policy], 1)]
+        return sum(w if name in ("spread", "worst_fit") else -w for name, w in weights) > 0
+
     def on_node(self) -> Demand:
         return tuple((k, a) for k, a in self.demand if not is_cluster_wide(k))
 
@@ -602,14 +606,15 @@ class World(Limits, QueueOrder, NodeLoad):
 
 
 def pick_devices(free: list[int], models: tuple[str, ...], request: Request) -> Demand | None:
-    """Pick the fullest device that fits a fraction, or the first free whole devices."""
+    """Pick the fullest or emptiest device that fits a fraction, or the first free whole devices."""
     gpu = dict(request.demand).get("gpu", 0)
     if not gpu:
         return ()
     matching = [d for d in range(len(free)) if not request.models or models[d] in request.models]
     if gpu < DEVICE:
         fits = [d for d in matching if free[d] >= gpu]
-        return ((str(min(fits, key=lambda d: free[d])), gpu),) if fits else None
+        best = max if request.spreads() else min
+        return ((str(best(fits, key=lambda d: free[d])), gpu),) if fits else None
     whole = [d for d in matching if free[d] == DEVICE][: gpu // DEVICE]
     return tuple((str(d), DEVICE) for d in whole) if len(whole) == gpu // DEVICE else None
 

@@ -57,7 +57,7 @@ from raftalloc.core.model.placement_spec import GANG_ANY
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.devices import choose_devices
+from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.providers import chosen_providers
@@ -521,7 +521,7 @@ def _choose_reserved_devices(
     if not demand.gpu:
         return ()
     models = state.fleet.model_mask(*demand.cards)[state.fleet.row(reservation.event.node_id)]
-    return choose_devices(free_device_units(state, reservation, remaining), models, demand.gpu)
+    return choose_by_policy(state, demand, free_device_units(state, reservation, remaining), models)
 
 
 def free_device_units(state: State, reservation: Reservation, remaining: dict[int, int]) -> Column:
