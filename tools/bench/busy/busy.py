@@ -20,16 +20,17 @@ and from these, whose lighter agents can saturate a replica from one core:
     replicated      like `free`, on three replicas
     callers         one caller's latency, and the rate of columnar batches
     holders         the CPU time for 1,000 idle holders
-    state_machine   the state machine alone, at three queue depths
+
+and from these, on the state machine alone:
+
+    state_machine   a full fleet, at three queue depths
+    shortages       100 and 1,000 requests wait for each of `shortages`, beside other work
+    decisions       under the release's rules, those queues must produce the release's events
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -39,19 +40,16 @@ from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
 from tools.bench.busy.managers import loads, maintenance
 from tools.bench.busy.replica import Load
-from tools.bench.busy.state_machine import Costs
+from tools.bench.busy.shortages import SHORTAGES
+from tools.bench.busy.simulated import stages as simulated
 from tools.bench.figures import Figures
 from tools.bench.registry import Bench, Context
 from tools.bench.support import trees
-from tools.bench.support.children import ROOT, ChildFailed
+from tools.bench.support.children import ROOT
 from tools.support import releases
 
 NAME: Final = "busy"
-BASELINE: Final = "0.5.0"
-DEPTHS: Final = (0, 1_000, 10_000)
-RELEASES_PER_DEPTH: Final = 2_000
-SECONDS_PER_DEPTH: Final = 20
-"""CPU time after which a slow run stops early."""
+BASELINE: Final = "0.6.0"
 AGENTS: Final = 2_000
 LOAD_SECONDS: Final = 15
 CALLER_ROUNDS: Final = 6
@@ -70,7 +68,8 @@ STEADY: Final = replace(FREE, agents=(500,), rate=10_000 / 60)
 FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
 MANAGER_CASES: Final = ("steady", "queue", "fan_out", "surge", "maintenance")
-CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", "state_machine")
+SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
+CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
 _WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
 _BASELINE_PREFIX: Final = "baseline_"
 
@@ -85,17 +84,36 @@ def measure(context: Context) -> None:
     try:
         for run in range(context.runs):
             for case in cases:
-                if case == "callers":
-                    _measure_callers(context, baseline, run)
-                    continue
-                if baseline and case == "paced" and "free" not in cases:
-                    _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
-                if baseline and case not in _WITHOUT_BASELINE:
-                    _measure_baseline(context, baseline, case, run)
-                _measure_case(context, ROOT, "", case, run)
+                _compare_case(context, baseline, case, run)
     finally:
         if not context.quick:
             _compare_with_targets(context.figures)
+
+
+def _compare_case(context: Context, baseline: Path | None, case: str, run: int) -> None:
+    """Run one case on the working tree, and on the release if the case needs it."""
+    if case == "callers":
+        _measure_callers(context, baseline, run)
+    elif case == "decisions":
+        if baseline and run == 0:
+            _compare_decisions(context, baseline)
+    else:
+        if baseline and case == "paced" and "free" not in (context.cases or CASES):
+            _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
+        if baseline and case not in _WITHOUT_BASELINE:
+            _measure_baseline(context, baseline, case, run)
+        _measure_case(context, ROOT, "", case, run)
+
+
+def _compare_decisions(context: Context, baseline: Path) -> None:
+    rules = releases.RULES_VERSIONS[BASELINE]
+    released = simulated.digest_shortages(baseline, rules)
+    current = simulated.digest_shortages(ROOT, rules)
+    for name, digest in current.items():
+        context.log(
+            f"decisions: {name} has the digest {digest}, and {released[name]} on {BASELINE}"
+        )
+    assert current == released, f"the events differ from those of {BASELINE}"
 
 
 def _measure_callers(context: Context, baseline: Path | None, run: int) -> None:
@@ -123,12 +141,15 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     """Run one case on the `raftalloc` package in `tree`, and record its figures under `prefix`."""
     context.log(f"{case}: {BASELINE if prefix else 'the working tree'}")
     directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
+    divisor = 10 if context.quick else 1
     if case == "state_machine":
-        stages = _measure_state_machine(context, tree)
+        stages = simulated.measure_full_fleet(tree, divisor)
+    elif case == "shortages":  # The release needs minutes for the others.
+        stages = simulated.measure_shortages(tree, ["gpu"] if prefix else list(SHORTAGES), divisor)
     elif case in MANAGER_CASES:
         stages = asyncio.run(_measure_managers(context, directory, tree, case))
     elif case == "holders":
-        holders = side_effects.HOLDERS // (10 if context.quick else 1)
+        holders = side_effects.HOLDERS // divisor
         seconds = agents.QUICK_SECONDS if context.quick else agents.SECONDS
         stages = {
             case: asyncio.run(side_effects.measure_holders(directory, tree, holders, seconds))
@@ -173,34 +194,6 @@ async def _measure_managers(
     }
 
 
-def _measure_state_machine(context: Context, tree: Path) -> dict[str, Results]:
-    divisor = 10 if context.quick else 1
-    full_sizes = workload.NODES, RELEASES_PER_DEPTH, SECONDS_PER_DEPTH, *DEPTHS
-    sizes = [str(size // divisor) for size in full_sizes]
-    child = subprocess.run(
-        [sys.executable, "-m", "tools.bench.busy.state_machine", *sizes],
-        cwd=tree,
-        env=os.environ | {"PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if child.returncode:
-        raise ChildFailed(child.stderr[-2_000:])
-    stages = {}
-    for depth, line in zip(DEPTHS, child.stdout.splitlines(), strict=True):
-        costs = Costs(**json.loads(line))
-        seconds = costs.request_seconds + costs.release_seconds
-        stages[f"waiting_{depth}"] = {
-            "grants": (costs.grants / seconds, "per CPU second"),
-            "request": (1_000 * costs.request_seconds / costs.requests, "ms"),
-            "release": (1_000 * costs.release_seconds / costs.releases, "ms"),
-            "costliest_release": (1_000 * costs.costliest_release_seconds, "ms"),
-            "utilization": (100 * costs.utilization, "%"),
-        }
-    return stages
-
-
 def _measure_replica(
     context: Context, directory: Path, tree: Path, case: str
 ) -> dict[str, Results]:
@@ -216,11 +209,11 @@ def _measure_replica(
 
 def _compare_with_targets(figures: Figures) -> None:
     for name, figure, target in (
-        ("grants per CPU second, managers' queue", "queue_grants_per_cpu", "at least 1.8"),
-        ("leader's CPU for 2,000 gathered calls", "fan_out_2000_leader_cpu", "at most 0.33"),
-        ("other tenant's p99 in a surge of 1,000", "surge_1000_other_p99", "at most 0.2"),
+        ("grants per CPU second, managers' queue", "queue_grants_per_cpu", "at least 0.9"),
+        ("leader's CPU for 2,000 gathered calls", "fan_out_2000_leader_cpu", "at most 1.1"),
+        ("other tenant's p99 in a surge of 1,000", "surge_1000_other_p99", ""),
         ("grants per CPU second, free capacity", "free_grants_per_cpu", "at least 0.9"),
-        ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 1.3"),
+        ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
         ("one caller's latency", "callers_single_p50", "at most 1.1"),
@@ -228,7 +221,10 @@ def _compare_with_targets(figures: Figures) -> None:
         ("rate of batches of 1,000", "callers_batch_1000", "at least 0.9"),
         ("CPU for idle holders", "holders_cpu", "at most 1.1"),
         ("CPU of rollups per task", "free_rollup_cpu", ""),
-        *((f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "") for n in DEPTHS),
+        *(
+            (f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "")
+            for n in simulated.FULL_FLEET_DEPTHS
+        ),
     ):
         label = f"{name} / {BASELINE}" + (f" (target: {target})" if target else "")
         figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
@@ -247,6 +243,11 @@ def _compare_with_targets(figures: Figures) -> None:
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
         figures.relate(label, (NAME, over), [(NAME, under, 1.0)])
+    for depth in simulated.SHORTAGE_DEPTHS:
+        gpu_queue = [(NAME, f"{_BASELINE_PREFIX}gpu_{depth}_cpu", 1.0)]
+        for name in SHORTAGES:
+            label = f"CPU, {depth:,} wait for {name} / gpu on {BASELINE} (target: at most 3)"
+            figures.relate(label, (NAME, f"{name}_{depth}_cpu"), gpu_queue)
     for stage in "paced", "steady_paced", "steady_replicated_paced", "queue_paced":
         if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
             figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)

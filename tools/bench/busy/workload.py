@@ -33,6 +33,8 @@ PRICES: Final = SetPricesRequest(
         ]
     }
 )
+PRIORITIES: Final = ("PRIORITY_LOW", *["PRIORITY_MEDIUM"] * 3, "PRIORITY_HIGH")
+_POD_LETTERS: Final = "bcdfghjklmnpqrstvwxz2456789"
 _CORE: Final = 1_000
 _GPU: Final = 1_000
 _GIB: Final = 1_024
@@ -71,6 +73,11 @@ def setup_steps(nodes: int, now_ms: int, budgeted_tenants: int = 1) -> Iterator[
         yield WhatIfStep(reserve=reservation)
 
 
+def pod_name(tenant: str, number: int) -> str:
+    suffix = "".join(random.Random(number).choices(_POD_LETTERS, k=5))
+    return f"{tenant}-7d9f8b6c5-{suffix}"
+
+
 def draw_task(rng: random.Random, workflow_id: str, *, wait_ms: int = WAIT_MS) -> Task:
     """Draw a task of 1 to 16 cores with 1 to 6 GiB each. One in twenty also takes a GPU."""
     cores = rng.choice([1, 1, 2, 2, 4, 4, 8, 16])
@@ -81,7 +88,7 @@ def draw_task(rng: random.Random, workflow_id: str, *, wait_ms: int = WAIT_MS) -
         agent_id=f"t{rng.randrange(TENANTS)}_1",
         workflow_id=workflow_id,
         resources=resources,
-        priority=rng.choice(["PRIORITY_LOW", *["PRIORITY_MEDIUM"] * 3, "PRIORITY_HIGH"]),
+        priority=rng.choice(PRIORITIES),
         duration_ms=rng.choice([2, 5, 10, 30, 60]) * MINUTE_MS,
         wait_ms=wait_ms,
     )

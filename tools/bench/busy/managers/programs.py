@@ -32,7 +32,6 @@ from tools.bench.busy import workload
 from tools.bench.support.children import serve_commands
 
 STARTS_PER_SECOND: Final = 100
-_POD_LETTERS: Final = "bcdfghjklmnpqrstvwxz2456789"
 
 
 @dataclass(slots=True)
@@ -160,7 +159,7 @@ class Programs:
         """Return the allocation, or count the error and return None."""
         workflow_id = f"{tenant}-task-{next(self._workflow_numbers)}"
         self._unanswered[workflow_id] = time.perf_counter(), answered
-        names = {"agent_id": _pod_name(tenant, number), "workflow_id": workflow_id}
+        names = {"agent_id": workload.pod_name(tenant, number), "workflow_id": workflow_id}
         try:
             held = await self._managers[number].acquire(agent_type=tenant, **names, **options)
         except RaftallocError as error:
@@ -201,11 +200,6 @@ class Programs:
         self._tasks.remove(task)
         if not task.cancelled() and (error := task.exception()):
             self._record.errors[repr(error)] += 1
-
-
-def _pod_name(tenant: str, number: int) -> str:
-    suffix = "".join(Random(number).choices(_POD_LETTERS, k=5))
-    return f"{tenant}-7d9f8b6c5-{suffix}"
 
 
 def _task_options(task: workload.Task) -> dict[str, Any]:
