@@ -138,6 +138,7 @@ class AllocationMixin(ManagerBase):
             ),
             lambda: is_available(self._connect().background, message),
             lambda: self._connect().thread,
+            waits=bool(message.wait_ms),
         )
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:

@@ -20,7 +20,8 @@ from weakref import WeakKeyDictionary
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.errors import InvalidRequest
-from raftalloc.manager.requires.holds import Hold, blocking_request
+from raftalloc.manager.requires.futures import is_bare
+from raftalloc.manager.requires.holds import Hold, blocking_request, lazy_holds
 from raftalloc.manager.requires.lazy_results import Held, extend_hold
 
 if TYPE_CHECKING:
@@ -41,19 +42,28 @@ class _Source:
         acquire: Callable[[], Coroutine[Any, Any, Allocation]],
         is_available: Callable[[], Coroutine[Any, Any, bool]],
         get_thread: Callable[[], LoopThread],
+        waits: bool,
     ) -> None:
+        self.waits = waits
         self._acquire = acquire
         self._is_available = is_available
         self._get_thread = get_thread
         self._granted: WeakKeyDictionary[Allocation, None] = WeakKeyDictionary()
         self._awaited = 0
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave this process's grants out of the copy that a worker receives."""
+        return _Source, (self._acquire, self._is_available, self._get_thread, self.waits)
+
     def is_contended(self) -> bool:
         """Return whether a new call may have to wait for an earlier one."""
+        tasks = [hold.future for hold in lazy_holds() if isinstance(hold.future, asyncio.Future)]
+        if asyncio.current_task() in tasks:
+            return False  # Its hold gives way to its own request, but not to that of a new task.
         if self._awaited:
             return True
         granted = filter(None, (each() for each in self._granted.keyrefs()))
-        if all(each._is_released for each in granted):
+        if not tasks and all(each._is_released for each in granted):
             return False
         return not self._get_thread().block_on(self._is_available())
 
@@ -80,8 +90,9 @@ class Requirement:
         acquire: Callable[[], Coroutine[Any, Any, Allocation]],
         is_available: Callable[[], Coroutine[Any, Any, bool]],
         get_thread: Callable[[], LoopThread],
+        waits: bool,
     ) -> None:
-        self._source = _Source(acquire, is_available, get_thread)
+        self._source = _Source(acquire, is_available, get_thread, waits)
         self._async_results: dict[object, type | None] = {}
         """By the code of a plain function, the asynchronous protocol of its last result."""
 
@@ -142,7 +153,9 @@ class _Calls:
     def call_blocking(self, /, *args: Any, **kwargs: Any) -> Any:
         protocol = self._async_results.get(self._code)
         if protocol and asyncio._get_running_loop() and self._source.is_contended():
-            # Put the call off until its result is awaited, when a wait does not block the loop.
+            # Put the call off, to a coroutine whose wait does not block the loop.
+            if protocol is asyncio.Future:
+                return asyncio.create_task(self._await_future(*args, **kwargs))
             if protocol is AsyncIterator:
                 return self._iterate_async(*args, **kwargs)
             return asynccontextmanager(self.enter_async)(*args, **kwargs)
@@ -155,8 +168,15 @@ class _Calls:
                 "decorates a plain function that returns a coroutine, which would hold nothing",
                 "put it directly above the `async def`",
             )
-        self._async_results[self._code] = _async_protocol(result)
+        self._async_results[self._code] = _async_protocol(result, waits=self._source.waits)
         return result
+
+    async def _await_future(self, /, *args: Any, **kwargs: Any) -> Any:
+        async with await self._hold() as hold:
+            result = extend_hold(self._function(*args, **kwargs), hold)
+            if inspect.iscoroutine(result):
+                return await result
+        return await result if asyncio.isfuture(result) else result
 
     async def _iterate_async(self, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         async with await self._hold() as hold:
@@ -172,8 +192,11 @@ class _Calls:
         return Hold(self._source.acquire_blocking(), self._source, self._name)
 
 
-def _async_protocol(result: object) -> type | None:
+def _async_protocol(result: object, *, waits: bool) -> type | None:
     """Return the protocol of a held result that can only be used asynchronously."""
+    if isinstance(result, asyncio.Future):
+        # A task can neither stand in for a bare future nor raise a rejection at the call.
+        return asyncio.Future if waits and not is_bare(result) else None
     if not isinstance(result, Held) or isinstance(
         result, (AbstractContextManager, Iterator, AsyncExitStack)
     ):

@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.rpc.retry import loop_time
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.api.v1 import allocator_pb2
 
 REPORT_DELAY_S: Final = 5.0
 REPORTS_PER_MINUTE: Final = 5
 """Bounds the log lines of a client that has thousands of pending requests."""
+WAIT_NOTE: Final[ContextVar[Callable[[], str]]] = ContextVar("raftalloc_wait_note", default=str)
+"""Returns a cause of the current request's wait that only this process knows, or ""."""
 
 _log = logging.getLogger(__name__)
 
@@ -42,5 +47,5 @@ class WaitReporter:
             request.agent_id,
             queued.position,
             REPORT_DELAY_S,
-            describe_reason(queued.why),
+            "; ".join(filter(None, (describe_reason(queued.why), WAIT_NOTE.get()()))),
         )

@@ -44,6 +44,11 @@ def enter_block(trackers: Iterable[AllocationTracker]) -> None:
     _BLOCKS.set(tuple(map(weakref.ref, (*_open_blocks(), *trackers))))
 
 
+def leave_block(trackers: Sequence[AllocationTracker]) -> None:
+    """Record that these allocations have passed to work that runs beside the current context."""
+    _BLOCKS.set(tuple(weakref.ref(each) for each in _open_blocks() if each not in trackers))
+
+
 def enclosing_tokens() -> dict[int, int]:
     """Return the fencing tokens of the enclosing allocations by ID."""
     jobs = re.findall(r"(\d{1,18}):(\d{1,18})", os.environ.get(JOBS_VARIABLE, ""))

@@ -13,16 +13,18 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.nesting import enter_block
+from raftalloc.client.handles.nesting import enter_block, leave_block
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftalloc.client.rpc.loop_thread import LoopThread
+
+AnyFuture: TypeAlias = asyncio.Future[Any] | concurrent.futures.Future[Any]
 
 _ABANDON_TIMEOUT_S: Final = 1.0
 _BLOCKED: Final[ContextVar[Owner | None]] = ContextVar("raftalloc_blocked", default=None)
@@ -87,51 +89,69 @@ class Source(Protocol):
     def acquire_blocking(self) -> Allocation: ...
 
 
-class Use(Enum):
-    """The state of a held result."""
+class State(Enum):
+    """What a hold's allocation is kept for. The last two states have no allocation."""
 
-    UNUSED = auto()
-    BETWEEN_ITEMS = auto()
-    RUNNING = auto()
     IN_BLOCK = auto()
+    """The call, or the `with` block of its result, is running."""
+    UNUSED = auto()
+    """The result has yet to be read or entered."""
+    IN_STEP = auto()
+    """The iterator is producing an item."""
+    BETWEEN_ITEMS = auto()
+    """The iterator waits for its reader."""
+    WORKING = auto()
+    """A task or a worker will complete the future."""
+    BARE_FUTURE = auto()
+    """The future was returned without anything that could complete it."""
+    SUSPENDED = auto()
+    """The result gave way to another request, and acquires again at its next use."""
+    ENDED = auto()
 
 
 class Hold:
     """An allocation that is released at the end of a plain or async block, or when it is dropped."""
 
-    def __init__(self, allocation: Allocation, source: Source, name: str) -> None:
+    def __init__(
+        self, allocation: Allocation, source: Source, name: str, state: State = State.IN_BLOCK
+    ) -> None:
         self.allocation: Allocation | None = allocation
-        self.future: asyncio.Future[Any] | concurrent.futures.Future[Any] | None = None
+        self.future: AnyFuture | None = None
         self.name = name
         self._source = source
         self._now = _thread_of(allocation).loop.time
-        self._is_suspended = False
         self.has_resumed = False
         self.lock = threading.RLock()
-        self.mark(Use.IN_BLOCK)
+        self._become(state)
 
     @property
     def idle_s(self) -> float:
         return self._now() - self._used_at
 
-    def mark(self, use: Use) -> None:
-        """Record that the current thread and task use the result."""
-        with self.lock:
-            self.use = use
-            self.owner = Owner.current()
-            self._used_at = self._now()
+    @property
+    def is_working(self) -> bool:
+        """Whether there is work behind the future. The caller may have given a bare one to a worker."""
+        is_running = isinstance(self.future, concurrent.futures.Future) and self.future.running()
+        return self.state is State.WORKING or is_running
 
-    def transfer(self, use: Use) -> Hold:
+    def transfer(self, state: State) -> Hold:
         """Move the allocation to a hold that outlasts the call, and stop guarding the caller."""
         allocation = self.allocation
         assert allocation is not None
         if allocation._guard is not None:
             allocation._guard.exit(None)
         self.raise_if_lost()
-        self.allocation = None
-        hold = Hold(allocation, self._source, self.name)
-        hold.mark(use)
+        self._take()
+        hold = Hold(allocation, self._source, self.name, state)
         _LAZY_HOLDS[hold] = None
+        return hold
+
+    def transfer_to_future(self, future: AnyFuture, *, is_bare: bool) -> Hold:
+        """Transfer the allocation, which then no longer encloses the caller's requests."""
+        assert self.allocation is not None
+        leave_block(self.allocation._trackers)
+        hold = self.transfer(State.BARE_FUTURE if is_bare else State.WORKING)
+        hold.future = future
         return hold
 
     def raise_if_lost(self) -> None:
@@ -139,46 +159,34 @@ class Hold:
         if (allocation := self.allocation) is not None and allocation._guard is not None:
             allocation._guard.raise_if_lost()
 
-    def resume_blocking(self, use: Use) -> None:
-        """Mark a use, and acquire again if the hold was suspended."""
-        self.mark(use)
-        if self._is_suspended:
-            self._resume_with(self._source.acquire_blocking())
+    def resume_blocking(self, state: State) -> None:
+        """Begin a step or a block, acquiring again if the hold is suspended."""
+        if self._use(state) is State.SUSPENDED:
+            self._resume_with(self._source.acquire_blocking(), state)
 
-    async def resume(self, use: Use) -> None:
-        self.mark(use)
-        if self._is_suspended:
-            self._resume_with(await self._source.acquire())
+    async def resume(self, state: State) -> None:
+        if self._use(state) is State.SUSPENDED:
+            self._resume_with(await self._source.acquire(), state)
 
-    def give_way(self, *, suspend: bool) -> Allocation | None:
-        """Give up the allocation, for good or until the next use. The caller must release it."""
-        with self.lock:
-            if (allocation := self._take()) is None:
-                return None
-            self._is_suspended = suspend
-        effect = "acquires them again when it is used" if suspend else "continues without them"
-        warn_once(
-            self.name,
-            f"returned a result whose resources this program requested again, so the result {effect}; "
-            "finish or close each result before the next call",
-        )
-        return allocation
+    def end_step(self) -> None:
+        self._use(State.BETWEEN_ITEMS)
+
+    def suspend(self) -> Allocation | None:
+        """Give up the allocation until the next use. The caller must release it."""
+        return self._give_way(State.SUSPENDED, "acquires them again when it is used")
+
+    def end_early(self) -> Allocation | None:
+        """Give up the allocation for good. The caller must release it."""
+        return self._give_way(State.ENDED, "continues without them")
+
+    def finish(self) -> None:
+        """Release for a future that is done. Until then, new requests can see the hold and await that."""
+        _release_briefly(self.allocation)
+        self._take()
 
     def abandon(self) -> None:
-        """Release from a finalizer or a callback, which must not wait for long."""
-        allocation = self._take()
-        if allocation is None or not allocation._releases_on_exit or sys.is_finalizing():
-            return
-        thread = _thread_of(allocation)
-        release = discard(allocation, _ABANDON_TIMEOUT_S)
-        try:
-            future = asyncio.run_coroutine_threadsafe(release, thread.loop)
-        except RuntimeError:  # The manager is closed.
-            release.close()
-            return
-        if not thread.is_current:  # Let the caller's next request find the resources free.
-            with suppress(TimeoutError, concurrent.futures.CancelledError):
-                future.result(_ABANDON_TIMEOUT_S)
+        """Release for a result that was dropped or has lost its grant."""
+        _release_briefly(self._take())
 
     __del__ = abandon
 
@@ -194,7 +202,7 @@ class Hold:
             _thread_of(allocation).block_on(allocation.__aexit__(kind, error, traceback))
 
     async def __aenter__(self) -> Self:
-        if (allocation := self.allocation) is not None and self.use is Use.IN_BLOCK:
+        if (allocation := self.allocation) is not None and self.state is State.IN_BLOCK:
             await allocation.__aenter__()
         return self
 
@@ -202,29 +210,71 @@ class Hold:
         if (allocation := self._take()) is not None:
             await allocation.__aexit__(kind, error, traceback)
 
-    def _resume_with(self, allocation: Allocation) -> None:
-        self.allocation = allocation
-        self._is_suspended = False
-        self.has_resumed = True
+    def _become(self, state: State) -> None:
+        """Enter a state on behalf of the current thread and task."""
+        self.state = state
+        self.owner = Owner.current()
+        self._used_at = self._now()
+
+    def _use(self, state: State) -> State:
+        """Enter a state if the allocation is still held, and return the resulting state."""
+        with self.lock:
+            if self.allocation is not None:
+                self._become(state)
+            return self.state
+
+    def _resume_with(self, allocation: Allocation, state: State) -> None:
+        with self.lock:
+            self.allocation = allocation
+            self.has_resumed = True
+            self._become(state)
         enter_block(allocation._trackers)
 
-    def _take(self) -> Allocation | None:
+    def _give_way(self, state: State, effect: str) -> Allocation | None:
+        with self.lock:
+            if self.allocation is None:
+                return None
+            allocation = self._take(state)
+        warn_once(
+            self.name,
+            f"returned a result whose resources this program requested again, so the result {effect}; "
+            "finish or close each result before the next call",
+        )
+        return allocation
+
+    def _take(self, state: State = State.ENDED) -> Allocation | None:
         with self.lock:
             allocation = self.allocation
             self.allocation = None
-            self._is_suspended = False
+            self.state = state
             return allocation
 
 
 def lazy_holds() -> list[Hold]:
     """Return the holds of results that are not in a `with` block, oldest first."""
     holds = (each() for each in _LAZY_HOLDS.keyrefs())
-    return [each for each in holds if each and each.allocation and each.use is not Use.IN_BLOCK]
+    return [each for each in holds if each and each.allocation and each.state is not State.IN_BLOCK]
 
 
 @lru_cache(maxsize=1024)
 def warn_once(name: str, problem: str) -> None:
     _log.warning("%s, which `requires` decorates, %s", name, problem)
+
+
+def _release_briefly(allocation: Allocation | None) -> None:
+    """Release from a finalizer or a callback, which must not wait for long."""
+    if allocation is None or not allocation._releases_on_exit or sys.is_finalizing():
+        return
+    thread = _thread_of(allocation)
+    release = discard(allocation, _ABANDON_TIMEOUT_S)
+    try:
+        future = asyncio.run_coroutine_threadsafe(release, thread.loop)
+    except RuntimeError:  # The manager is closed.
+        release.close()
+        return
+    if not thread.is_current:  # Let the caller's next request find the resources free.
+        with suppress(TimeoutError, concurrent.futures.CancelledError):
+            future.result(_ABANDON_TIMEOUT_S)
 
 
 def _thread_of(allocation: Allocation) -> LoopThread:

@@ -6,8 +6,7 @@ as a file or an HTTP response, is returned as it is: its caller may use it witho
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
+import sys
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -31,17 +30,23 @@ from itertools import chain
 from os import PathLike
 from typing import Any, Final, Self
 
-from raftalloc.manager.requires.holds import Hold, Use, warn_once
+from raftalloc.manager.requires.futures import FUTURE_TYPES, hold_until_done
+from raftalloc.manager.requires.holds import Hold, State, warn_once
 
 _STANDARD_TYPES: Final = (Generator, AsyncGenerator, ExitStack, AsyncExitStack, chain)
 _LIFECYCLE_METHODS: Final = frozenset({"start", "close", "aclose"})
 
 
 def extend_hold(result: Any, hold: Hold) -> Any:
-    """Return the result. If it is lazy, it takes over the hold until it ends or is dropped."""
-    if isinstance(result, (asyncio.Future, concurrent.futures.Future)):
+    """Return the result. If it is lazy, it takes over the hold until it ends or is dropped.
+
+    Pass the result straight from the call, because a variable would count as a worker's reference.
+    """
+    if isinstance(result, FUTURE_TYPES):
+        unshared = object()  # The count for a single variable depends on the Python version.
+        is_shared = sys.getrefcount(result) > sys.getrefcount(unshared)
         if not result.done():
-            _hold_for_future(result, hold.transfer(Use.RUNNING))
+            hold_until_done(result, hold, is_shared=is_shared)
         return result
     wrappers = tuple(wrapper for protocol, wrapper in _WRAPPERS if isinstance(result, protocol))
     if not wrappers or _is_data(result):
@@ -50,24 +55,8 @@ def extend_hold(result: Any, hold: Hold) -> Any:
         _warn_of_other_use(result, hold)
         return result
     # An exit stack has already entered its contexts.
-    use = Use.BETWEEN_ITEMS if isinstance(result, (ExitStack, AsyncExitStack)) else Use.UNUSED
-    return _combine(wrappers)(result, hold.transfer(use))
-
-
-def _hold_for_future(
-    future: asyncio.Future[Any] | concurrent.futures.Future[Any], hold: Hold
-) -> None:
-    hold.future = future
-    allocation = hold.allocation
-    if allocation and allocation._guard and isinstance(future, asyncio.Future):
-
-        def cancel_if_lost() -> None:
-            if allocation.lost and hold.allocation:
-                hold.abandon()
-                future.cancel()
-
-        future.get_loop().call_soon_threadsafe(allocation._listen, cancel_if_lost)
-    future.add_done_callback(lambda _: hold.abandon())
+    state = State.BETWEEN_ITEMS if isinstance(result, (ExitStack, AsyncExitStack)) else State.UNUSED
+    return _combine(wrappers)(result, hold.transfer(state))
 
 
 def _is_data(result: Any) -> bool:
@@ -118,7 +107,7 @@ class Held:
             return partial(self._step, value)
         if name in ("asend", "athrow"):
             return partial(self._step_async, value)
-        if self._hold.use is Use.IN_BLOCK or not callable(value):
+        if self._hold.state is State.IN_BLOCK or not callable(value):
             return value
         if name == "start":
             _warn_of_other_use(self._result, self._hold)
@@ -148,9 +137,9 @@ class Held:
 
     def _step(self, advance: Callable[..., Any], *args: Any) -> Any:
         hold = self._hold
-        if hold.use is Use.IN_BLOCK:
+        if hold.state is State.IN_BLOCK:
             return advance(*args)
-        hold.resume_blocking(Use.RUNNING)
+        hold.resume_blocking(State.IN_STEP)
         try:
             hold.raise_if_lost()
             return advance(*args)
@@ -159,13 +148,13 @@ class Held:
                 hold.__exit__(type(error), error, None)
             raise
         finally:
-            hold.mark(Use.BETWEEN_ITEMS)
+            hold.end_step()
 
     async def _step_async(self, advance: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         hold = self._hold
-        if hold.use is Use.IN_BLOCK:
+        if hold.state is State.IN_BLOCK:
             return await advance(*args)
-        await hold.resume(Use.RUNNING)
+        await hold.resume(State.IN_STEP)
         try:
             hold.raise_if_lost()
             return await advance(*args)
@@ -174,7 +163,7 @@ class Held:
                 await hold.__aexit__(type(error), error, None)
             raise
         finally:
-            hold.mark(Use.BETWEEN_ITEMS)
+            hold.end_step()
 
 
 class _HeldIterator(Held):
@@ -195,7 +184,7 @@ class _HeldAsyncIterator(Held):
 
 class _HeldBlock(Held):
     def __enter__(self) -> Any:
-        self._hold.resume_blocking(Use.IN_BLOCK)
+        self._hold.resume_blocking(State.IN_BLOCK)
         with ExitStack() as stack:
             stack.enter_context(self._hold)
             value = self._result.__enter__()
@@ -211,7 +200,7 @@ class _HeldBlock(Held):
 
 class _HeldAsyncBlock(Held):
     async def __aenter__(self) -> Any:
-        await self._hold.resume(Use.IN_BLOCK)
+        await self._hold.resume(State.IN_BLOCK)
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._hold)
             value = await self._result.__aenter__()

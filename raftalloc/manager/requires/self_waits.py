@@ -1,13 +1,14 @@
 """Keep a request from waiting for resources that only its own caller could release.
 
-The hold of a lazy result gives way. A block cannot, so a decorated function that would stop the
-event loop of that block raises instead. All of this runs on the loop of the request's session.
+The hold of an idle result gives way. A block or a future with work behind it does not, so a request that
+would stop their event loop is rejected instead. All of this runs on the loop of the request's session.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
@@ -15,12 +16,12 @@ from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.long_waits import WAIT_NOTE
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.results import Refusal
-from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, Unavailable
-from raftalloc.manager.requires.holds import Hold, Owner, Use, lazy_holds
+from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -28,13 +29,19 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.session import Session
 
 STALL_S: Final = 5.0
-"""How long a request waits for an unused result, or for a future of its own, which may yet end."""
+"""How long a request waits for an idle result, which may yet be used or completed."""
 HANDOVER_S: Final = 1.0
 """How long a result may stay idle after its task or thread has ended."""
 _FIRST_CHECK_S: Final = 0.05
 _CHECK_INTERVAL_S_MAX: Final = 1.0
 _LOOPS: Final[WeakKeyDictionary[Allocation, asyncio.AbstractEventLoop]] = WeakKeyDictionary()
 """The event loop on which each grant of `acquire` was requested."""
+_DEADLOCK: Final = Refusal(
+    "NO_CAPACITY",
+    "deadlock: waiting would block the event loop that must release these resources",
+    field="requires",
+    remedy="await the request, or decorate an `async def` or an `@asynccontextmanager` instead",
+)
 
 
 class SelfWaitGuard:
@@ -59,6 +66,8 @@ class SelfWaitGuard:
         while True:
             try:
                 allocation = await self._submit(self._session.acquire)
+                if allocation.refusal is _DEADLOCK:
+                    raise Rejected(**asdict(_DEADLOCK))
             except Rejected as error:
                 if not await self._make_room(error.code):
                     raise
@@ -76,6 +85,9 @@ class SelfWaitGuard:
                 return allocation
 
     async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
+        # A future wakes its caller before it runs the callback that releases its hold.
+        for finished in filter(self._is_rival, _grants_of_done_futures()):
+            await discard(finished)
         if not (self._request.wait_ms and (self._is_decorated or lazy_holds())):
             return await submit(self._request, deadline=self._deadline)
         watchers: list[asyncio.Task[None]] = []
@@ -85,29 +97,31 @@ class SelfWaitGuard:
                 watchers.pop().cancel()
             watchers.append(asyncio.create_task(self._watch(queued, scope)))
 
+        note = WAIT_NOTE.set(self._describe_own_future)
         try:
             async with asyncio.timeout(None) as scope:
                 return await submit(self._request, on_queued=on_queued, deadline=self._deadline)
         except TimeoutError:
-            raise Rejected(
-                "NO_CAPACITY",
-                "deadlock: waiting would block the event loop that must release these resources",
-                field="requires",
-                remedy="decorate an `async def` or an `@asynccontextmanager` instead",
-            ) from None
+            return Allocation(self._session, (), refusal=_DEADLOCK)
         finally:
+            WAIT_NOTE.reset(note)
             for watcher in watchers:
                 watcher.cancel()
+
+    def _describe_own_future(self) -> str:
+        for hold in self._rival_holds():
+            if hold.is_working and self._is_own(hold):
+                return f"the caller waits for its own future, which {hold.name} returned"
+        return ""
 
     async def _watch(self, queued: allocator_pb2.Queued, scope: asyncio.Timeout) -> None:
         """Make room for a pending request, or expire `scope` if it is deadlocked."""
         question = allocator_pb2.ExplainRequest(request_id=queued.request_id)
-        queued_at = loop_time()
         interval = _FIRST_CHECK_S
         while True:
             await self._suspend_idle(HANDOVER_S)
             with suppress(RaftallocError):  # The next check asks again.
-                if await self._end_own(question, is_patient=loop_time() < queued_at + STALL_S):
+                if await self._end_own(question):
                     interval = _FIRST_CHECK_S
                 elif await self._blocks_holders(question, Refusal.of(queued.why)):
                     scope.reschedule(0)
@@ -122,48 +136,52 @@ class SelfWaitGuard:
         self._request.wait_ms = 0  # Its wait, if any, is over.
         question = allocator_pb2.ExplainRequest(request=self._request)
         question.request.renews_wait = False
-        return await self._suspend_idle(0) or await self._end_own(question, is_patient=False)
+        return await self._suspend_idle(0) or await self._end_own(question)
 
     async def _suspend_idle(self, handover_s: float) -> bool:
         """Suspend one hold whose result is not being read, as in the list of a `gather`."""
         for hold in self._rival_holds():
             with hold.lock:
                 is_orphan = hold.owner.has_ended and hold.idle_s >= handover_s
-                is_forgotten = hold.use is Use.UNUSED and hold.idle_s >= STALL_S
-                is_idle = hold.use in (Use.UNUSED, Use.BETWEEN_ITEMS)
+                is_forgotten = hold.state is State.UNUSED and hold.idle_s >= STALL_S
+                is_idle = hold.state in (State.UNUSED, State.BETWEEN_ITEMS)
                 gives_way = is_idle and (is_orphan or is_forgotten)
-                allocation = hold.give_way(suspend=True) if gives_way else None
+                allocation = hold.suspend() if gives_way else None
             if allocation is not None:
                 await discard(allocation, CLEANUP_TIMEOUT_S)
                 return True
         return False
 
-    async def _end_own(self, question: allocator_pb2.ExplainRequest, *, is_patient: bool) -> bool:
+    async def _end_own(self, question: allocator_pb2.ExplainRequest) -> bool:
         """Release the oldest hold of a kind that is short, among those that wait for the caller."""
-        own = [hold for hold in self._rival_holds() if self._awaits_caller(hold, is_patient)]
+        own = [hold for hold in self._rival_holds() if self._awaits_caller(hold)]
         short = await self._short_kinds(question) if own else set()
         for hold in own:
             with hold.lock:
                 # Another thread may have used the result in the meantime.
-                if not (_kinds(hold.allocation) & short and self._awaits_caller(hold, is_patient)):
+                if not (_kinds(hold.allocation) & short and self._awaits_caller(hold)):
                     continue
                 # An unused result acquires again at its first use, which a `with` block relies on.
-                suspend = hold.use is Use.UNUSED or not self._is_own(hold)
-                allocation = hold.give_way(suspend=suspend)
+                may_resume = hold.state is State.UNUSED or not self._is_own(hold)
+                allocation = hold.suspend() if may_resume else hold.end_early()
             if allocation is not None:
                 await discard(allocation, CLEANUP_TIMEOUT_S)
                 return True
         return False
 
-    def _awaits_caller(self, hold: Hold, is_patient: bool) -> bool:
-        """Return whether a hold is the caller's, or that of an idle loop that started the caller."""
+    def _awaits_caller(self, hold: Hold) -> bool:
+        """Return whether a hold cannot end while the caller waits."""
+        if hold.is_working:
+            return self._is_callers_task(hold)
+        is_stalled = hold.idle_s >= STALL_S or not self._request.wait_ms
         if self._is_own(hold):
-            return not (is_patient and self._may_end(hold))
+            return hold.state is not State.BARE_FUTURE or is_stalled or self._blocks_future(hold)
+        # The reader of an idle iterator may have started the caller, and be waiting for it.
         allocation = hold.allocation
         return (
             allocation is not None
-            and hold.use is Use.BETWEEN_ITEMS
-            and (hold.has_resumed or hold.idle_s >= STALL_S or not self._request.wait_ms)
+            and hold.state is State.BETWEEN_ITEMS
+            and (hold.has_resumed or is_stalled)
             and enclosing_tokens().get(allocation.id) == allocation.fencing_token
         )
 
@@ -174,25 +192,30 @@ class SelfWaitGuard:
         task = self._caller.task
         return task is not None and hold.future is not None and hold.future is task()
 
-    def _may_end(self, hold: Hold) -> bool:
-        """Return whether a hold is for a future that can finish while the caller waits."""
-        needs_caller = self._caller.is_blocked and isinstance(hold.future, asyncio.Future)
-        return hold.future is not None and not (needs_caller or self._is_callers_task(hold))
+    def _blocks_future(self, hold: Hold) -> bool:
+        return (
+            self._caller.is_blocked
+            and isinstance(hold.future, asyncio.Future)
+            and hold.future.get_loop() is self._caller.loop
+        )
+
+    def _blocked_grants(self) -> list[Allocation]:
+        """Return the grants that only the event loop which the caller blocks can release."""
+        caller = self._caller
+        if not (caller.is_blocked and caller.loop):
+            return []
+        holds = lazy_holds()
+        blocked = [hold.allocation for hold in holds if self._blocks_future(hold)]
+        if self._is_decorated:
+            lazy = {hold.allocation for hold in holds}
+            grants = filter(None, (each() for each in _LOOPS.keyrefs()))
+            blocked += [each for each in grants if _LOOPS[each] is caller.loop and each not in lazy]
+        return [each for each in blocked if each and self._is_rival(each)]
 
     async def _blocks_holders(self, question: allocator_pb2.ExplainRequest, why: Refusal) -> bool:
         """Return whether the request needs allocations of the event loop that its caller blocks."""
-        caller = self._caller
-        if not (self._is_decorated and caller.is_blocked and caller.loop):
-            return False
-        lazy = [hold.allocation for hold in lazy_holds()]
-        grants = filter(None, (each() for each in _LOOPS.keyrefs()))
-        held = [
-            tracker.message
-            for each in grants
-            if _LOOPS[each] is caller.loop and each not in lazy and self._is_rival(each)
-            for tracker in each._trackers
-            if tracker.is_held
-        ]
+        trackers = [tracker for each in self._blocked_grants() for tracker in each._trackers]
+        held = [tracker.message for tracker in trackers if tracker.is_held]
         if not held or not (short := await self._short_kinds(question)):
             return False
         if short & await self._kinds_held_alone(held, question.request_id, why):
@@ -241,6 +264,11 @@ class SelfWaitGuard:
             and set(allocation._client.endpoints) == set(self._session.client.endpoints)
             and not _kinds(allocation).isdisjoint(self._request.resources)
         )
+
+
+def _grants_of_done_futures() -> list[Allocation]:
+    done = (hold for hold in lazy_holds() if hold.future is not None and hold.future.done())
+    return list(filter(None, (hold.allocation for hold in done)))
 
 
 def _waits_for_sibling(why: Refusal, kind: str, own: int) -> bool:

@@ -125,7 +125,7 @@ def test_context_manager_with_a_start_method_holds_for_its_block(requires, held,
     assert "holds nothing" in caplog.text
 
 
-@pytest.mark.parametrize("shape", ["block", "iterator"])
+@pytest.mark.parametrize("shape", ["block", "iterator", "task"])
 def test_second_call_does_not_block_the_loop_that_the_first_needs(manager, shape):
     requires = manager.requires(browser=1, agent_id="a", wait=20)
     running = []
@@ -142,6 +142,8 @@ def test_second_call_does_not_block_the_loop_that_the_first_needs(manager, shape
 
     async def use(delay):
         await asyncio.sleep(delay)
+        if shape == "task":
+            return await requires(lambda: asyncio.create_task(work()))()
         if shape == "iterator":
             return max([row async for row in requires(lambda: rows())()])
         async with requires(lambda: open_page_async())():

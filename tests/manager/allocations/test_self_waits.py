@@ -96,8 +96,7 @@ class TestProgramsThatHeldOnlyForTheCall:
 
         assert run(scenario()) == ["text"]
 
-    def test_caller_starts_two_tasks(self, run, manager, requires):
-        """Both cannot hold: the second call blocks the loop on which the first task has yet to run."""
+    def test_caller_starts_two_tasks(self, run, manager, waiting):
         started = []
         holders_by_call = []
 
@@ -105,7 +104,7 @@ class TestProgramsThatHeldOnlyForTheCall:
             started.append(value)
             return value
 
-        @requires
+        @waiting
         def start(value):
             holders_by_call.append([each.id for each in holders(manager)])
             return asyncio.create_task(work(value))
