@@ -25,6 +25,7 @@ from raftalloc.manager.acquire_options import (
 )
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
+from raftalloc.manager.dropped_handles import hand_out
 from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.manager.requires.self_waits import SelfWaitGuard, is_available
 from raftalloc.values.quantities import Amount
@@ -65,7 +66,8 @@ class AllocationMixin(ManagerBase):
 
         A background thread renews the lease, even while the caller's loop is blocked. The resources
         are released at the end of the block, by `close`, or when the program exits. If the process
-        is killed, whether holding or waiting, the lease expires.
+        is killed, whether holding or waiting, the lease expires. Dropping an unreleased handle
+        logs a warning, and releases nothing.
 
         Example:
             async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer", local=True):
@@ -230,10 +232,9 @@ class AllocationMixin(ManagerBase):
         except Rejected as error:
             await session.call(check_pins(session.client, message, options, error))
             raise
-        allocation._react(
-            options.get("on_notice"), cancel_on_loss=bool(options.get("cancel_on_loss"))
-        )
-        return allocation
+        if options.get("cancel_on_loss"):
+            allocation._cancel_on_loss()
+        return allocation if is_decorated else hand_out(allocation, options.get("on_notice"))
 
 
 class PendingAllocation(AsyncOnly, Coroutine[Any, Any, Allocation]):

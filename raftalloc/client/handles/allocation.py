@@ -34,7 +34,6 @@ from raftalloc.values.quantities import Amount, parse_limits, parse_resources, v
 from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
 if TYPE_CHECKING:
-    import weakref
     from collections.abc import Callable, Coroutine, Mapping, Sequence
     from datetime import datetime
     from types import TracebackType
@@ -80,7 +79,6 @@ class HandleOwner(Protocol):
     cleanups: CleanupTasks
     rollbacks: Rollbacks
     thread: LoopThread | None
-    acquired: weakref.WeakSet[Allocation]
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T: ...
 
@@ -131,6 +129,7 @@ class Allocation:
         self._rates = GrantedRates(session.limiters)
         self._changed = asyncio.Event()
         self._listeners: list[Callable[[], None]] = []
+        self._is_acquired = False
         self._guard: LossGuard | None = None
         self._releasing = asyncio.Lock()
         self._moves: deque[Move] = deque()
@@ -521,14 +520,12 @@ class Allocation:
         if self._guard is not None and reports_loss:
             self._guard.raise_if_lost()
 
-    def _react(
-        self, on_notice: Callable[[Allocation], object] | None, *, cancel_on_loss: bool
-    ) -> None:
-        """Apply the options of `acquire`. Call it on the application's loop."""
-        if cancel_on_loss:
-            self._guard = LossGuard(lambda: self.lost)
-        if on_notice is not None:
-            self._listen(NoticeCallback(self._has_notice, lambda: on_notice(self)).check)
+    def _cancel_on_loss(self) -> None:
+        self._guard = LossGuard(lambda: self.lost)
+
+    def _call_on_notice(self, callback: Callable[[], object]) -> None:
+        """Run `callback` on the current loop for each preemption notice."""
+        self._listen(NoticeCallback(self._has_notice, callback).check)
 
     async def _read_cards(self) -> None:
         with_gpus = [tracker for tracker in self._trackers if tracker.message.devices]
@@ -547,7 +544,7 @@ class Allocation:
         try:
             await self.release()
         except (Unavailable, OutcomeUnknown) as failure:
-            if not (self in self._session.acquired and self.expires_at):
+            if not (self._is_acquired and self.expires_at):
                 raise
             _log.warning("could not release allocation %d, which will expire: %s", self.id, failure)
         except Rejected as rejected:

@@ -182,6 +182,7 @@ class Session:
             raise
         if not request.lease_ttl_ms:
             allocation.keep(monitor=True)
+        allocation._is_acquired = True
         self.acquired.add(allocation)
         return allocation
 

@@ -217,6 +217,7 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
     page = (Path(__file__).parents[3] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
     assert len(examples) == 6
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)

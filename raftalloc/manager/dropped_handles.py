@@ -1,0 +1,63 @@
+"""Warn when a program drops an unreleased handle, as a notebook does when a cell runs again.
+
+The session refers to every handle that it renews, so those are never collected. The program therefore
+gets a view: a second object with the same state, to which nothing else refers.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import weakref
+from typing import TYPE_CHECKING
+
+from raftalloc.client.handles.allocation import Allocation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_log = logging.getLogger(__name__)
+
+
+class _DropWarning:
+    """Is collected with the last view of an allocation or its members. It releases nothing: work may go on."""
+
+    def __init__(self, allocation: Allocation) -> None:
+        self._allocation = allocation
+
+    def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_exiting() or not self._allocation._releases_on_exit:
+            return
+        if held := [each.message for each in self._allocation._trackers if each.is_held]:
+            _log.warning(
+                "allocation %s is still held, but its handle was dropped; to release it, call release() "
+                "on its entry in manager.allocations_of(%r), or close the manager that acquired it",
+                held[0].id if len(held) == 1 else f"{held[0].id} (with {len(held) - 1} more)",
+                held[0].agent_id,
+            )
+
+
+class _View(Allocation):
+    __slots__ = ("_member_views", "_warning")  # All other attributes are shared.
+
+    def __init__(self, allocation: Allocation, warning: _DropWarning) -> None:
+        self.__dict__ = allocation.__dict__
+        self._warning = warning
+        self._member_views = tuple(
+            _View(each, warning) for each in allocation.members if each is not allocation
+        )
+
+    @property
+    def members(self) -> tuple[Allocation, ...]:  # type: ignore[override]
+        return self._member_views or (self,)
+
+
+def hand_out(
+    allocation: Allocation, on_notice: Callable[[Allocation], object] | None
+) -> Allocation:
+    """Return the program's handle of a grant, which `on_notice` also receives. Call it on the program's loop."""
+    view = _View(allocation, _DropWarning(allocation))
+    if on_notice is not None:
+        get_view = weakref.ref(view)
+        allocation._call_on_notice(lambda: on_notice(get_view() or allocation))
+    return view

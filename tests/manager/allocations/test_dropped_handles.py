@@ -1,0 +1,112 @@
+"""Dropping an unreleased handle logs a warning, and the guide's notebook cell is safe to repeat."""
+
+import gc
+import os
+from pathlib import Path
+
+import pytest
+
+from raftalloc import ResourceManager, SyncResourceManager
+from tests.doc_examples import code_blocks
+
+AGENT = "jupyter-7d9f8b6c5-x2k4q"
+GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
+(RECIPE,) = (each for each in code_blocks(GUIDE, "python") if "notebook" in each)
+
+
+@pytest.fixture
+def manager(tmp_path):
+    with SyncResourceManager(data_dir=tmp_path) as opened:
+        opened.register_node("n", {"cpu": 4})
+        yield opened
+
+
+@pytest.fixture
+def warnings(manager, caplog):
+    def read():
+        manager.list_nodes()  # The manager's thread has then let go of its previous result.
+        return [each for each in caplog.messages if "handle was dropped" in each]
+
+    gc.collect()
+    gc.disable()  # The warning must not depend on a collection.
+    yield read
+    gc.enable()
+
+
+@pytest.mark.parametrize("options", [{}, {"on_notice": print, "cancel_on_loss": True}])
+def test_dropped_handle_warns_and_stays_held(manager, warnings, options):
+    dropped_id = manager.acquire(cpu=4, agent_id=AGENT, **options).id
+    (warning,) = warnings()
+    assert f"allocation {dropped_id} " in warning
+    assert f"allocations_of({AGENT!r})" in warning
+    (held,) = manager.allocations_of(AGENT)
+    held.release()
+    assert manager.acquire(cpu=4, agent_id=AGENT)
+
+
+def test_dropped_async_handle_warns(run, tmp_path, warnings):
+    async def scenario():
+        async with ResourceManager(data_dir=tmp_path) as manager:
+            for _ in range(3):
+                _held = await manager.acquire(cpu=1, agent_id=AGENT, wait=True)
+
+    run(scenario())
+    assert len(warnings()) == 2
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_members_count_as_the_handle(manager, warnings, count):
+    members = manager.acquire(cpu=1, count=count, agent_id=AGENT).members
+    assert not warnings()
+    del members
+    assert len(warnings()) == 1
+
+
+def test_released_or_lost_handle_is_dropped_silently(manager, warnings):
+    with manager.acquire(cpu=1, agent_id=AGENT):
+        manager.acquire(cpu=1, agent_id=AGENT).release()
+    lost = manager.acquire(cpu=1, agent_id=AGENT)
+    manager.terminate(lost.id, reason="test")
+    lost.wait_lost()
+    del lost
+    assert not warnings()
+
+
+@pytest.fixture
+def run_cell(tmp_path, monkeypatch):
+    """Return a function that runs a cell in a real kernel, and returns what it shows."""
+    from jupyter_client import KernelManager  # Slow to import.
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
+    kernel = KernelManager(transport="ipc")
+    kernel.start_kernel()
+    client = kernel.client()
+
+    def run(cell):
+        messages = []
+        reply = client.execute_interactive(cell, output_hook=messages.append)["content"]
+        assert reply["status"] == "ok", reply
+        return "".join(each["content"].get("text", "") for each in messages)
+
+    try:
+        client.start_channels()
+        client.wait_for_ready()
+        yield run
+    finally:
+        client.stop_channels()
+        kernel.shutdown_kernel()
+
+
+@pytest.mark.heavy
+def test_notebook_recipe_takes_one_card_where_a_plain_cell_warns(run_cell):
+    with SyncResourceManager() as manager:
+        host = {"hostname": os.uname().nodename}
+        manager.register_node("box", {"cpu": 1}, devices=["A100"] * 4, attributes=host)
+    assert [run_cell(RECIPE) for _ in range(3)] == [""] * 3
+    assert run_cell("print(len(SyncResourceManager().allocations_of('notebook')))") == "1\n"
+    run_cell("from raftalloc import ResourceManager")
+    for creation in ("SyncResourceManager()", "await ResourceManager()", "SyncResourceManager()"):
+        shown = run_cell(f"gpu = {creation}.acquire(gpu=1, agent_id='a', local=True, wait=True)")
+        assert "handle was dropped" in shown
