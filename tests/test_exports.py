@@ -142,6 +142,7 @@ def test_version_is_the_same_everywhere():
     ("module", "unwanted"),
     [
         ("raftalloc", "grpc numpy typer rocksdict pysyncobj"),
+        ("raftalloc.manager", "raftalloc.agent raftalloc.core.model.commands numpy psutil pynvml"),
         ("raftalloc.core.machine", "grpc typer rocksdict pysyncobj asyncio"),
         ("raftalloc.storage.process", "grpc typer pysyncobj numpy"),
     ],

@@ -227,6 +227,11 @@ def explain_outages(client: Client, find_remedy: Callable[[], str]) -> None:
     client._caller.find_outage_remedy = find_remedy
 
 
+def observe_calls(client: Client, before_call: Callable[[str], None]) -> None:
+    """Pass the method path of each read and write to a function, before the first attempt."""
+    client._caller.before_call = before_call
+
+
 def expect_cluster(client: Client, find_known: Callable[[], KnownCluster | None]) -> None:
     """Let requests wait for a cluster that the user has started or joined, even before it has answered."""
     client._caller.outages.find_known_cluster = find_known

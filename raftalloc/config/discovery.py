@@ -53,6 +53,17 @@ class Source:
     path: str = ""
     candidates: tuple[Path, ...] = ()
 
+    @property
+    def is_explicit(self) -> bool:
+        """Whether an argument or the environment named the cluster."""
+        return self.kind in ("config", "option", "environment")
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether the cluster was found only because the user started it in another directory."""
+        is_started = self.kind in ("local", "running")
+        return is_started and Path(self.path).absolute().parent != Path.cwd()
+
     def __str__(self) -> str:
         return _DESCRIPTIONS[self.kind].format(self.path)
 
@@ -89,8 +100,6 @@ DEFAULT_CLUSTER: Final = FoundCluster(DEFAULT_ENDPOINTS, Source("default"))
 def find_cluster(
     config_path: str | Path | None = None,
     endpoints: Sequence[str] | None = None,
-    *,
-    has_embedded_data: bool = False,
 ) -> FoundCluster | None:
     """Return the cluster to use. Without one, a manager is embedded and a command tries the default ports."""
     if config_path is not None:
@@ -99,8 +108,6 @@ def find_cluster(
     chosen = inherited if endpoints is None else tuple(endpoints)
     if chosen or endpoints is not None:
         return FoundCluster(chosen, Source("environment" if chosen == inherited else "option"))
-    if has_embedded_data:
-        return None
     nearest = clusters.find_local_directory()
     if clusters.is_started(nearest):
         with suppress(PermissionError):  # The working directory may be another user's.

@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-from raftalloc.agent.registration import find_node
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,
     check_host_size,
@@ -27,7 +26,7 @@ from raftalloc.client.model.requests import (
     ResourceRequest,
     check_bool,
 )
-from raftalloc.core.model.constraints import NODE_ID_KEY
+from raftalloc.core.model.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.rules import RULES_3, RULES_4
@@ -124,6 +123,8 @@ async def check_pins(
             raise unknown_host(hostname) from None
         check_host_size(message, error)
     if node_id := options.get("node_id"):
+        from raftalloc.agent.registration import find_node  # Slow to import.
+
         if await find_node(client, node_id) is None:
             raise Rejected(
                 "UNKNOWN_NODE", f"node {node_id} not found", "node_id", "see `raftalloc node list`"

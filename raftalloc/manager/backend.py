@@ -7,24 +7,26 @@ renewing leases while the application's loop is blocked. Opening and closing blo
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import os
 import shlex
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from raftalloc.agent.offer import claim_machine
 from raftalloc.base.installation import require_complete
-from raftalloc.client.client import Client, expect_cluster, explain_outages
+from raftalloc.client.client import Client, expect_cluster, explain_outages, observe_calls
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
 from raftalloc.config import clusters, discovery, load_config
-from raftalloc.config.options import EMBEDDED_REPLICA, Config, Storage
-from raftalloc.errors import DataDirectoryError, InvalidRequest
+from raftalloc.config.options import EMBEDDED_REPLICA, Config
+from raftalloc.errors import ConfigError, DataDirectoryError, InvalidRequest
+from raftalloc.manager.embedded_data import default_directory, is_in_use, set_aside_command
+from raftalloc.manager.setup_warning import SetupWarning
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,6 +46,8 @@ class Target:
     data_dir: str | None
     tls: TlsFiles | str | None
     token: str | None = field(default=None, repr=False)
+    found_in: str = ""
+    """The directory of a cluster that the manager was not given, but found elsewhere."""
 
 
 def find_cluster(target: Target) -> Target | None:
@@ -53,20 +57,22 @@ def find_cluster(target: Target) -> Target | None:
             problem = f"is for an embedded replica, but {target.config_path} lists replicas"
             raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
         return None
-    found = discovery.find_cluster(
-        target.config_path, target.endpoints, has_embedded_data=_has_embedded_data()
-    )
-    if found is None:
+    try:
+        found = discovery.find_cluster(target.config_path, target.endpoints)
+    except (ConfigError, OSError):
+        if target.config_path is None and _has_embedded_data():
+            return None  # The program does not depend on the damaged cluster.
+        raise
+    if found is None or (not found.source.is_explicit and _has_embedded_data()):
         return None
     # Explicit endpoints stay as they were given, for the client to validate.
     endpoints = target.endpoints or found.endpoints
-    return Target(None, endpoints, None, target.tls or found.tls(), target.token)
+    found_in = found.source.path if found.source.is_elsewhere else ""
+    return Target(None, endpoints, None, target.tls or found.tls(), target.token, found_in)
 
 
 def _has_embedded_data() -> bool:
-    base = Path(Storage().data_dir)
-    # An early release stored its data in `base` itself.
-    return os.path.exists(base / EMBEDDED_REPLICA) or os.path.exists(base / "identity.json")
+    return is_in_use(default_directory())
 
 
 def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
@@ -76,33 +82,57 @@ def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     require_complete(
         "an embedded replica", "use a cluster through `raftalloc connect` or endpoints"
     )
-    if target.config_path is not None:
-        config = load_config(target.config_path, embedded=True)
-        if target.data_dir is None:
-            _warn_of_stopped_cluster(config.path)
-        directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
-        return _open_embedded(target, directory, config)
-    if target.data_dir is not None:
-        return _open_embedded(target, target.data_dir)
-    # Import lazily, so that remote clients do not load Raft and RocksDB.
-    from raftalloc.server.embedded import default_data_directory
-
-    return _open_embedded(target, default_data_directory())
+    config = None if target.config_path is None else load_config(target.config_path, embedded=True)
+    if config is not None:
+        directory = Path(target.data_dir or config.data_directory(EMBEDDED_REPLICA))
+    elif target.data_dir is not None:
+        directory = Path(target.data_dir)
+    else:
+        directory = default_directory()
+    if target.data_dir is None:
+        _warn_of_unused_cluster(directory.absolute(), config.path if config else "")
+    return _open_embedded(target, directory, config)
 
 
-def _warn_of_stopped_cluster(config_path: str) -> None:
-    if directory := discovery.find_directory_of(config_path):
+def _warn_of_unused_cluster(directory: Path, config_path: str) -> None:
+    if config_path and (stopped := discovery.find_directory_of(config_path)):
         _log.warning(
             "the cluster of %s is down, so this manager uses an embedded allocator without that "
             "cluster's allocations and usage; to use the cluster, run `%s`",
             config_path,
-            clusters.up_command(directory),
+            clusters.up_command(stopped),
         )
+        return
+    with suppress(ConfigError, OSError):
+        if found := discovery.find_cluster():
+            _warn_once_of_embedded_data(directory, config_path, found.source)
 
 
-def _open_embedded(
-    target: Target, directory: str | Path, config: Config | None = None
-) -> EmbeddedBackend:
+@lru_cache(maxsize=64)
+def _warn_once_of_embedded_data(
+    directory: Path, config_path: str, cluster: discovery.Source
+) -> None:
+    _log.warning(
+        "this manager uses the embedded data in %s instead of %s, and neither knows the other's grants; "
+        "%s. To keep a private allocator, pass that directory as data_dir",
+        directory,
+        "a cluster that you started" if cluster.candidates else cluster,
+        _sharing_remedy(directory, config_path),
+    )
+
+
+def _sharing_remedy(directory: Path, config_path: str) -> str:
+    if config_path:
+        file = shlex.quote(os.path.abspath(config_path))
+        return (
+            "to use that cluster, create the manager with its endpoints or its own config_path "
+            f"(its administrator can add your settings with `raftalloc apply --all -f {file}`)"
+        )
+    command = set_aside_command(directory)
+    return f"to use that cluster, set this program's embedded data aside with `{command}`"
+
+
+def _open_embedded(target: Target, directory: Path, config: Config | None) -> EmbeddedBackend:
     if target.token:
         raise InvalidRequest("token", "is for a cluster", "pass endpoints as well, or omit it")
     try:
@@ -124,6 +154,7 @@ class ClusterBackend:
     def __init__(self, cluster: Target) -> None:
         FORK_GUARD.check()
         self.cluster = cluster
+        self._setup_warning = SetupWarning(cluster.found_in)
         self._adviser = discovery.outage_adviser(cluster.endpoints or ())
         self.thread = LoopThread()
 
@@ -134,6 +165,8 @@ class ClusterBackend:
         )
         explain_outages(client, self._adviser)
         expect_cluster(client, lambda: clusters.find_known_cluster(cluster.endpoints or ()))
+        if cluster.found_in:
+            observe_calls(client, self._setup_warning.before_call)
         return client
 
     def close(self) -> None:
@@ -189,22 +222,13 @@ class EmbeddedBackend:
 
     async def claim_machine(self) -> None:
         """Become this machine's only allocator until `close`. Run this on `thread`."""
+        from raftalloc.agent.offer import claim_machine  # Slow to import.
+
         async with self._claiming:
             if self._machine_lock is None:
-                self._machine_lock = await claim_machine(sharing_remedy=self._sharing_remedy())
+                remedy = _sharing_remedy(self._directory, self._config_path)
+                self._machine_lock = await claim_machine(sharing_remedy=remedy)
                 self._machine_lock.set_holder(self._directory)
-
-    def _sharing_remedy(self) -> str:
-        if self._config_path:
-            file = shlex.quote(os.path.abspath(self._config_path))
-            return (
-                "to use that cluster, create the manager with its endpoints or its own config_path "
-                f"(its administrator can add your settings with `raftalloc apply --all -f {file}`)"
-            )
-        backups = (f"{self._directory}.old{number or ''}" for number in itertools.count())
-        backup = next(path for path in backups if not os.path.exists(path))
-        command = shlex.join(["mv", str(self._directory), backup])
-        return f"to use that cluster, set this program's embedded data aside with `{command}`"
 
     def close(self) -> None:
         with self._lock:

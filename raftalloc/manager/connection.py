@@ -2,23 +2,26 @@
 
 Leases and heartbeats belong to the background session, so that they do not depend on the
 application's loop. All other calls stay on the caller's loop, which saves two thread switches.
+
+`raftalloc.agent` is imported only where it is used, because it would double the start-up time of a script.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
-from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.offer import is_offered_by, offering
-from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions
 from raftalloc.client.handles.session import Session
 from raftalloc.manager.backend import ClusterBackend, EmbeddedBackend, Target, open_backend
+from raftalloc.manager.setup_warning import without_setup_warning
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from raftalloc.agent.node import NodeAgent
 
 
 class Connection:
@@ -76,6 +79,9 @@ class Connection:
 
     async def start_agent(self, node_id: str, attributes: Mapping[str, str] | None) -> str:
         """Start the node agent unless it is running. Run this on `thread`."""
+        from raftalloc.agent.node import NodeAgent
+        from raftalloc.agent.utilization import UtilizationMeter
+
         async with self._agent_lock:
             if self._agent is None:
                 agent = NodeAgent(
@@ -85,7 +91,11 @@ class Connection:
                     sample_utilization=UtilizationMeter().sample,
                     source=fleet_pb2.NodeMerge.SOURCE_PROGRAM,
                 )
-                await self._offer_machine(agent)
+                is_unchanged = (
+                    not (node_id or attributes) and await self._found_cluster_has_machine()
+                )
+                with without_setup_warning() if is_unchanged else nullcontext():
+                    await self._offer_machine(agent)
                 self._agent = agent
             return self._agent.node_id
 
@@ -112,7 +122,16 @@ class Connection:
         finally:
             self._backend.close()
 
+    async def _found_cluster_has_machine(self) -> bool:
+        from raftalloc.agent.offer import is_offered_by
+
+        if self.cluster is None or not self.cluster.found_in:
+            return False
+        return await is_offered_by(self.background.client)
+
     async def _offer_machine(self, agent: NodeAgent) -> None:
+        from raftalloc.agent.offer import offering
+
         if isinstance(self._backend, ClusterBackend):
             async with offering(self.background.client):
                 await agent.start()
@@ -123,6 +142,8 @@ class Connection:
 
     async def _open_background(self) -> Session:
         if isinstance(self._backend, EmbeddedBackend) and not self._is_private:
+            from raftalloc.agent.offer import is_offered_by
+
             # A node from an earlier run can be granted before the program starts tracking.
             async with self._backend.create_client(self._timeout) as client:
                 if await is_offered_by(client):

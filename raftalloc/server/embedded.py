@@ -21,7 +21,7 @@ from raftalloc.api.unparsed import as_type
 from raftalloc.client.client import Client
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.config import Config, embedded_config
-from raftalloc.config.options import SECTIONS, Storage
+from raftalloc.config.options import SECTIONS
 from raftalloc.errors import ConfigError, OutcomeUnknown, RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.runtime.memory import drop_tracebacks
@@ -83,15 +83,6 @@ class EmbeddedReplica:
         """Flush pending writes and unlock the data directory. Idempotent."""
         self._replica.end_streams()
         await self._replica.close()
-
-
-def default_data_directory() -> Path:
-    """Return ./raftalloc-data/local.
-
-    For compatibility, return ./raftalloc-data if that is itself a data directory.
-    """
-    base = Path(Storage().data_dir)
-    return base if (base / IDENTITY).exists() else base / REPLICA_ID
 
 
 async def open_embedded(

@@ -2,18 +2,24 @@
 
 import json
 import os
+import re
+import shlex
 import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from google.protobuf import descriptor_pool
 
-from raftalloc import ConfigError, SyncResourceManager, Unavailable
+from raftalloc import ConfigError, Rejected, SyncResourceManager, Unavailable
 from raftalloc.cli import connection
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
 from raftalloc.config import find_client_tls, user
 from raftalloc.config.user import SavedConnection, connection_path, save_connection
 from raftalloc.manager.backend import Target, find_cluster
+from raftalloc.manager.setup_warning import SETUP_METHODS
 from raftalloc.security.files import Pem
 
 SAVED = SavedConnection(("saved.invalid:7001",), "alice")
@@ -183,13 +189,106 @@ def test_several_running_clusters_are_named_instead_of_guessed(tmp_path, raftall
         find_cluster(NO_ARGUMENTS)
 
 
-def test_manager_keeps_its_embedded_data(tmp_path):
+def run_before_up() -> None:
+    with SyncResourceManager() as manager, pytest.raises(Rejected):
+        manager.acquire(cpu=1, agent_id="a", local=True)
+
+
+def test_failed_run_does_not_hide_a_later_cluster(tmp_path, monkeypatch, caplog):
+    run_before_up()
+    cluster = record_cluster(tmp_path / "a")
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(find_cluster, [NO_ARGUMENTS] * 3))
+    assert not caplog.text
+    monkeypatch.delattr("raftalloc.server.blank_data.is_blank")  # The result is cached.
+    assert found_by_all() == cluster.endpoints
+
+
+def test_blank_data_counts_while_it_is_open(tmp_path):
+    with SyncResourceManager():
+        record_cluster(tmp_path / "a")
+        assert find_cluster(NO_ARGUMENTS) is None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda manager: manager.register_node("postgres", {"db_connections": 1}, provider=True),
+        lambda manager: manager.set_quota("site", {}),
+        lambda manager: manager.set_quota("default", {"cpu": 0}),
+        lambda manager: manager.set_queue(grace="2s"),
+        lambda manager: manager.create_pool("spare"),
+    ],
+)
+def test_data_that_was_blank_counts_after_a_change(tmp_path, change):
+    run_before_up()
+    record_cluster(tmp_path / "a")
+    assert find_cluster(NO_ARGUMENTS)
+    with SyncResourceManager(data_dir="raftalloc-data/local") as manager:
+        change(manager)
+    assert find_cluster(NO_ARGUMENTS) is None
+
+
+def test_unreadable_data_counts(tmp_path):
+    run_before_up()
+    record_cluster(tmp_path / "a")
+    shutil.rmtree("raftalloc-data/local/raft")
+    assert find_cluster(NO_ARGUMENTS) is None
+
+
+def test_manager_keeps_its_embedded_data_and_names_the_remedy(tmp_path, caplog):
     with SyncResourceManager() as manager:
         manager.register_node("box", {"cpu": 1})
-    record_cluster(tmp_path / "a")
-    save()
+    cluster = record_cluster(tmp_path / "a")
+    with SyncResourceManager(data_dir="raftalloc-data/local"):
+        assert not caplog.text
     with SyncResourceManager() as manager:
         assert manager.acquire(cpu=1, agent_id="a").node_id == "box"
+    assert f"instead of your cluster in {tmp_path / 'a'}" in caplog.text
+    subprocess.run(shlex.split(re.search("`(mv .*?)`", caplog.text)[1]), check=True)
+    assert found_by_all() == cluster.endpoints
+
+
+def test_embedded_data_precedes_a_saved_connection_even_if_that_is_damaged():
+    with SyncResourceManager() as manager:
+        manager.register_node("box", {"cpu": 1})
+    save()
+    assert find_cluster(NO_ARGUMENTS) is None
+    connection_path().write_text("")
+    with SyncResourceManager() as manager:
+        assert manager.list_nodes()
+
+
+@pytest.mark.parametrize(
+    ("directory", "is_named", "warnings"),
+    [
+        ("a/local", False, 1),
+        ("local", False, 1),
+        ("elsewhere/local", False, 0),
+        ("a/local", True, 0),
+    ],
+)
+def test_first_change_to_a_cluster_found_elsewhere_warns(
+    tmp_path, caplog, directory, is_named, warnings
+):
+    cluster = record_cluster(tmp_path / directory)
+    manager = SyncResourceManager(
+        config_path=cluster.config.path if is_named else None, timeout=0.05
+    )
+    with pytest.raises(Unavailable):
+        manager.acquire(cpu=1, agent_id="a")
+    assert "data_dir" not in caplog.text
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            manager.delete_quota("lab")
+    manager.close()
+    assert caplog.text.count(f"settings of your cluster in {tmp_path / directory}.") == warnings
+
+
+@pytest.mark.parametrize("service", SETUP_METHODS)
+def test_methods_that_warn_exist(service):
+    described = descriptor_pool.Default().FindServiceByName(f"raftalloc.api.v1.{service}")
+    assert set(SETUP_METHODS[service]) <= set(described.methods_by_name)
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"endpoints": "a:1"}', '{"endpoints": []}'])

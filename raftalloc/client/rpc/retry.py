@@ -153,6 +153,7 @@ class Caller:
         self._open_session_state: _RetryState | None = None
         self._long_polls: dict[str, set[asyncio.Timeout]] = {}
         self.find_outage_remedy: Callable[[], str] = lambda: ""
+        self.before_call: Callable[[str], None] = lambda _method: None
         self.faults = 0
         """Total failed attempts, retried or not."""
         self.shed_at = float("-inf")
@@ -606,6 +607,7 @@ class Caller:
     def _new_retry_state(
         self, method: str, timeout: float | None, *, is_write: bool
     ) -> _RetryState:
+        self.before_call(method)
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         return _RetryState(method, seconds, loop_time() + seconds, is_write)
 

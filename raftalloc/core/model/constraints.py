@@ -9,7 +9,6 @@ from typing import Final
 
 from raftalloc.core.model.commands import EXISTS, GE, GT, IN, LE, LT, NOT_EXISTS, NOT_IN, Constraint
 
-NODE_ID_KEY: Final = "node_id"
 COMPARISONS: Final = {GT: gt, LT: lt, GE: ge, LE: le}
 _DIGITS: Final = 18
 _DECIMAL: Final = re.compile(rf"(-?[0-9]{{1,{_DIGITS}}})(?:\.([0-9]{{1,{_DIGITS}}}))?")

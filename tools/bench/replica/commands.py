@@ -1,4 +1,4 @@
-"""The CPU time of short commands, which is mostly start-up, against an interpreter that imports gRPC."""
+"""The CPU time of short commands and scripts, which is mostly start-up."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from tools.bench.registry import Bench, Context
 from tools.bench.support import harness
 from tools.bench.support.children import ChildFailed
+from tools.support import releases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,27 +22,40 @@ if TYPE_CHECKING:
 
 NAME: Final = "commands"
 _FLOOR: Final = "import grpc"
+_RELEASE: Final = "0.6.0"
+_RELEASED_SCRIPT: Final = f"script in {_RELEASE}"
+_SCRIPT: Final = """
+from raftalloc import SyncResourceManager
+with SyncResourceManager() as manager, manager.acquire(cpu=0.001, agent_id="script"):
+    pass
+"""
 _CASES: Final = {
     _FLOOR: ("-c", _FLOOR),
     "status": ("-m", "raftalloc.cli.main", "status"),
     "submit": ("-m", "raftalloc.cli.main", "submit", "cpu=0.001"),
+    "script": ("-c", _SCRIPT),
 }
 
 
 async def measure(context: Context) -> None:
     """Run each case beside a local cluster, interleaved."""
     directory = context.directory / NAME
+    cases = {case: (arguments, releases.ROOT) for case, arguments in _CASES.items()}
+    if releases.has_commit(releases.RELEASES[_RELEASE]):
+        cases[_RELEASED_SCRIPT] = _CASES["script"], releases.shared_source(_RELEASE)
     async with harness.started((directory / "local").resolve(), nodes=1, kind=LocalCluster):
-        for _ in range(context.runs):
-            for case, arguments in _CASES.items():
-                seconds = await asyncio.to_thread(_cpu_seconds, arguments, directory)
-                context.figures.add(NAME, f"{case}: cpu", seconds, "s")
+        for run in range(1 + context.runs):
+            for case, (arguments, source) in cases.items():
+                seconds = await asyncio.to_thread(_cpu_seconds, arguments, source, directory)
+                if run:  # The first one compiles the bytecode.
+                    context.figures.add(NAME, f"{case}: cpu", seconds, "s")
 
 
-def _cpu_seconds(arguments: Sequence[str], directory: Path) -> float:
+def _cpu_seconds(arguments: Sequence[str], source: Path, directory: Path) -> float:
     with subprocess.Popen(
         [sys.executable, *arguments],
         cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(source)},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     ) as process:
@@ -52,9 +66,9 @@ def _cpu_seconds(arguments: Sequence[str], directory: Path) -> float:
 
 
 def relate(figures: Figures) -> None:
-    """Add each command's CPU time as a multiple of the floor."""
-    for case in ("status", "submit"):
-        figures.relate(f"{case} / {_FLOOR}", (NAME, f"{case}: cpu"), [(NAME, f"{_FLOOR}: cpu", 1)])
+    """Compare each command with the floor, and the script with a release."""
+    for case, base in (("status", _FLOOR), ("submit", _FLOOR), ("script", _RELEASED_SCRIPT)):
+        figures.relate(f"{case} / {base}", (NAME, f"{case}: cpu"), [(NAME, f"{base}: cpu", 1)])
 
 
-BENCH: Final = Bench(NAME, "CPU time of `raftalloc status` and `submit`", measure, relate)
+BENCH: Final = Bench(NAME, "CPU time of short commands and a script's first grant", measure, relate)

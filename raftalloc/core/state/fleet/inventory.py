@@ -26,9 +26,10 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.encoding.fields import select_strings
+from raftalloc.core.model.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.card_memory import node_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
+from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CORDONED,
