@@ -1139,8 +1139,8 @@ class Allocation(_message.Message):
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The labels from the request's terms. Set in listings and by Get. `raftalloc run` adds `run.user`
-        and `run.program`.
+        """The labels from the request's terms. Set in listings and by Get. `raftalloc run` adds `run.user`,
+        `run.program` and, for an interpreter, `run.script`.
         """
 
     @_builtins.property

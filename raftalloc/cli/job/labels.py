@@ -8,6 +8,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.labels import PROJECT_LABEL
+from raftalloc.cli.job.script import find_script
 from raftalloc.client.handles.holders import format_age
 
 if TYPE_CHECKING:
@@ -17,17 +18,27 @@ if TYPE_CHECKING:
 
 USER: Final = "run.user"
 PROGRAM: Final = "run.program"
+SCRIPT: Final = "run.script"
 _LABELS_MAX: Final = 16
 _LENGTH_MAX: Final = 64
 """At four bytes a character, this is the longest value that the cluster accepts."""
 
 
-def add_job_labels(request: allocator_pb2.AllocateRequest, program: str) -> None:
-    """Add the labels that are not set and fit. Arguments are left out, because they may hold secrets."""
+def add_job_labels(request: allocator_pb2.AllocateRequest, command: Sequence[str]) -> None:
+    """Add the labels that are not set and fit.
+
+    Other arguments are left out. They may hold secrets, and labels divide the queue into buckets.
+    """
     labels = request.terms.labels
-    for key, text in ((USER, _user_name()), (PROGRAM, PurePath(program).name)):
-        if key not in labels and len(labels) < _LABELS_MAX:
+    texts = {USER: _user_name(), PROGRAM: PurePath(command[0]).name, SCRIPT: find_script(command)}
+    for key, text in texts.items():
+        if text and key not in labels and len(labels) < _LABELS_MAX:
             labels[key] = "".join(c if c.isprintable() else "?" for c in text[:_LENGTH_MAX])
+
+
+def describe_program(allocation: types_pb2.Allocation) -> str:
+    """Return a job's program and script, such as `python train.py`, or ""."""
+    return " ".join(filter(None, map(allocation.labels.get, (PROGRAM, SCRIPT))))
 
 
 def job_columns(allocations: Sequence[types_pb2.Allocation]) -> dict[str, list[str]]:
@@ -37,6 +48,8 @@ def job_columns(allocations: Sequence[types_pb2.Allocation]) -> dict[str, list[s
         for name, key in (("USER", USER), ("PROGRAM", PROGRAM), ("PROJECT", PROJECT_LABEL))
         if any(key in allocation.labels for allocation in allocations)
     }
+    if "PROGRAM" in columns:
+        columns["PROGRAM"] = [describe_program(allocation) or "-" for allocation in allocations]
     if "PROJECT" in columns and any(allocation.granted_ms for allocation in allocations):
         columns["AGE"] = list(map(format_age, allocations))
     return columns

@@ -160,7 +160,7 @@ def run(
     if options.on_preempt is OnPreempt.REQUEUE:
         raise InvalidRequest("on_preempt", "cannot restart a command", "run it again with --wait")
     request = build_request(resources, _with_defaults(options))
-    add_job_labels(request, command[0])
+    add_job_labels(request, command)
     notice_ms = arguments.parse_duration(job.notice, field="notice")
     if 0 < request.duration_ms <= notice_ms:
         raise InvalidRequest("notice", "would stop the command at once", "use less than --duration")

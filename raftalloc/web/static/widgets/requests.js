@@ -29,7 +29,7 @@ const VERDICTS = {
 export const agentLink = (id) => link("allocations", { agent_id: id }, id);
 export const workflowLink = (id) => id && link("workflow", { id }, id);
 export const job = ({ labels = {} }) =>
-  labels["run.user"] && h("span", h("bdi", labels["run.user"]), ": ", h("bdi", labels["run.program"] ?? ""));
+  labels["run.user"] && h("span", h("bdi", labels["run.user"]), ": ", h("bdi", [labels["run.program"], labels["run.script"]].filter(Boolean).join(" ")));
 export const rowKey = (allocation) => `${allocation.id} ${allocation.state === "WAITING"}`;
 
 /** The filters by which a link selects one row of a report, each with its label. */
