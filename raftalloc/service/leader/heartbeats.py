@@ -16,6 +16,9 @@ Throttling thresholds take precedence: values are not rounded while one is set, 
 starts or ends throttling goes to the front of the next entry, however small or recent the change.
 So does a report that changes which GPUs are in use without an allocation.
 
+Any report clears the busy mark of a GPU that has been granted since. Its holder reads that mark just
+after the grant, to warn its user, so such a report waits for `MARK_KEPT_SECONDS`.
+
 The whole fleet therefore costs at most six entries a minute. Logged values are read from the state,
 so a new leader continues where the previous one stopped.
 """
@@ -55,6 +58,7 @@ REPORT_TTL_MS: Final = 600_000
 NODE_INTERVAL_MS: Final = 30_000
 FLUSH_INTERVAL_SECONDS: Final = 10.0
 REPORTS_MAX: Final = 500
+MARK_KEPT_SECONDS: Final = 10.0
 
 
 class HeartbeatTracker:
@@ -158,12 +162,14 @@ class LoadReports:
     def __init__(self) -> None:
         self._pending: dict[str, MeasureNode] = {}
         self._crossings: set[str] = set()
+        self._marks_kept_since: dict[str, dict[int, float]] = {}
         self._next_flush_at = 0.0
 
     def clear(self) -> None:
         """Drop pending reports on a term change. The next heartbeats repeat them."""
         self._pending.clear()
         self._crossings.clear()
+        self._marks_kept_since.clear()
 
     def record(
         self,
@@ -197,6 +203,7 @@ class LoadReports:
             self._crossings.add(node_id)
         elif not is_due:
             self._pending.pop(node_id, None)
+            self._marks_kept_since.pop(node_id, None)
             return
         if not (settings.cpu_threshold or settings.memory_threshold):
             reported = {kind: quantize(share) for kind, share in reported.items()}
@@ -208,14 +215,26 @@ class LoadReports:
         """Return the seconds until the next flush, or None if no reports are pending."""
         return max(0.0, self._next_flush_at - now) if self._pending else None
 
-    def pop_due(self, now: float) -> list[MeasureNode]:
+    def pop_due(self, state: State, now: float) -> list[MeasureNode]:
         """Remove and return the reports for one entry, if a flush is due."""
         if not self._pending or now < self._next_flush_at:
             return []
         self._next_flush_at = now + FLUSH_INTERVAL_SECONDS
-        chosen = sorted(self._pending, key=lambda each: each not in self._crossings)[:REPORTS_MAX]
+        ready = [each for each in self._pending if not self._keeps_mark(state, each, now)]
+        chosen = sorted(ready, key=lambda each: each not in self._crossings)[:REPORTS_MAX]
         self._crossings.difference_update(chosen)
+        for node_id in chosen:
+            self._marks_kept_since.pop(node_id, None)
         return [self._pending.pop(node_id) for node_id in chosen]
+
+    def _keeps_mark(self, state: State, node_id: str, now: float) -> bool:
+        """Return whether a node has a newly granted GPU whose holder may yet read its busy mark."""
+        row = state.fleet.row(node_id)
+        for device in state.fleet.load_reports.busy_devices.get(row, ()):
+            if state.fleet.device_used[row, device]:
+                self._marks_kept_since.setdefault(node_id, {}).setdefault(device, now)
+        kept_since = self._marks_kept_since.get(node_id, {}).values()
+        return any(now - each < MARK_KEPT_SECONDS for each in kept_since)
 
 
 def quantize(share: int) -> int:

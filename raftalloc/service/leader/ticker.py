@@ -212,7 +212,7 @@ class Ticker:
             *self._due_ticks(),
             *self._scan_fleet(),
             *self._scan_series(),
-            *self._reports.pop_due(self._clock.monotonic()),
+            *self._reports.pop_due(self._engine.state, self._clock.monotonic()),
         ]
         size = self._proposer.commands_max
         if any(isinstance(each, ExtendSeries) for each in commands):

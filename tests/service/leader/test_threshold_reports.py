@@ -21,7 +21,7 @@ def test_only_crossings_bypass_damping(cluster):
     reports, logged = heartbeats.LoadReports(), []
     for step, share in enumerate((779, 780, 781, 990, 703, 702, 100)):
         reports.record(cluster.state, 1, "a", {"cpu": share})
-        for command in reports.pop_due(step * heartbeats.FLUSH_INTERVAL_SECONDS):
+        for command in reports.pop_due(cluster.state, step * heartbeats.FLUSH_INTERVAL_SECONDS):
             cluster.submit_at(1, command)
             logged.append((share, bool(cluster.state.fleet.throttled)))
     assert logged == [(779, False), (781, True), (702, False)]
@@ -32,4 +32,5 @@ def test_threshold_crossings_are_logged_first(cluster, monkeypatch):
     reports = heartbeats.LoadReports()
     reports.record(cluster.state, 1, "a", {"cpu": 100})
     reports.record(cluster.state, 1, "b", {"cpu": 900})
-    assert [each.node_id for now in (0, 60) for each in reports.pop_due(now)] == ["b", "a"]
+    logged = [each for now in (0, 60) for each in reports.pop_due(cluster.state, now)]
+    assert [each.node_id for each in logged] == ["b", "a"]
