@@ -59,6 +59,11 @@ class Gpu:
         return max(self.busy_percent or 0, memory_percent) >= BUSY_PERCENT
 
 
+def has_gpus() -> bool:
+    """Return whether the driver shows any GPU, whatever `CUDA_VISIBLE_DEVICES` allows."""
+    return bool(_all_gpus())
+
+
 def usable_gpus() -> list[Gpu]:
     """Return the devices that `CUDA_VISIBLE_DEVICES` allows, or none without a driver."""
     gpus = _all_gpus()

@@ -89,14 +89,14 @@ async def claim_machine(
 async def is_offered_by(client: Client, *, only_named: bool = False) -> bool:
     """Return whether an allocator is known to have this machine, optionally only under its host name."""
     try:
-        return bool(await _find_node_id(client, only_named=only_named))
+        return bool(await find_own_node_id(client, only_named=only_named))
     except Forbidden:  # A node's own role may not read.
         return False
 
 
 async def remaining_work_s(client: Client) -> int:
     """Return how long work on this machine can go on if its cluster stops now."""
-    node_id = await _find_node_id(client)
+    node_id = await find_own_node_id(client)
     if not node_id:
         return 0
     request = allocator_pb2.ListRequest(node_id=node_id, state=types_pb2.Allocation.STATE_LIVE)
@@ -111,7 +111,7 @@ def _remaining_ms(allocation: types_pb2.Allocation) -> float:
     return allocation.ends_ms - 1000 * system_time_s() if allocation.ends_ms else _ENDLESS_MS
 
 
-async def _find_node_id(client: Client, *, only_named: bool = False) -> str:
+async def find_own_node_id(client: Client, *, only_named: bool = False) -> str:
     """Return the ID of this machine's node, or "" if it has none that is in use or can be granted."""
     named = await find_node(client, os.uname().nodename)
     if named and _is_active(named):
@@ -179,7 +179,12 @@ async def _check_cluster(cluster: StartedCluster | SavedConnection, sharing_reme
         return  # Nothing suggests that the unreachable, remote cluster has this machine.
     problem = f"this machine is already offered by {name}, as the node {node_id}"
     if node_id is None:
-        reason = cluster.outage_remedy() or "it did not list its nodes"
+        remedy = (
+            cluster.restart_remedy()
+            if isinstance(cluster, StartedCluster)
+            else cluster.outage_remedy()
+        )
+        reason = remedy or "it did not list its nodes"
         problem = f"this machine may already be offered by {name} ({reason})"
     raise ConfigError(f"{problem}; {sharing_remedy}, or else {removal}")
 
@@ -204,7 +209,7 @@ async def _ask(endpoints: Sequence[str], tls: TlsFiles | None, token: str | None
     """Return the ID of this machine's node in a cluster, "" if it has none, or None if unknown."""
     try:
         async with Client(endpoints, tls=tls, token=token) as client:
-            return await _find_node_id(client)
+            return await find_own_node_id(client)
     except RaftallocError:
         return None
 

@@ -3,9 +3,9 @@
 A cluster's directory contains:
 
     group.toml    generated configuration, unless the user supplied one
-    run.json      configuration path and the process of each replica, until `down`
+    run.json      configuration path and the processes, until `down`
     config-path   path of the user's configuration, for a later plain `up`
-    logs/n1.log   output of each replica
+    logs/n1.log   output of each replica, and of the reporter of busy GPUs
     data/n1/      replica data, with a generated configuration
     certs/        certificates, with a generated configuration
 
@@ -21,13 +21,14 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import fcntl
 import itertools
 import json
 import os
 import signal
 import socket
 import sys
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
@@ -35,6 +36,7 @@ from typing import TYPE_CHECKING, Final, Self
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.base.small_files import read_small_json, replace_file
 from raftalloc.base.sockets import is_port_free
+from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import embedded_config, load_config, load_connection
 from raftalloc.config.clusters import GENERATED_CONFIG, LOCAL_DIRECTORY, RUN_FILE
@@ -43,7 +45,7 @@ from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Un
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 
     from raftalloc.config import Config
     from raftalloc.security.files import TlsFiles
@@ -53,10 +55,12 @@ FIRST_PORTS: Final = {"grpc": 7001, "raft": 7101, "http": 7201}
 START_SECONDS: Final = 60.0
 """Startup timeout. A replica may have to replay a long log."""
 STOP_SECONDS: Final = 10.0
+REPORTER_MODULE: Final = "raftalloc.cli.card_reporter"
 _POLL_SECONDS: Final = 0.05
 _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
 _CONFIG_PATH: Final = "config-path"
+_REPORTER: Final = "card_reporter"
 _STATUS_METHOD: Final = "/raftalloc.api.v1.Admin/Status"
 
 _RESET_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -83,6 +87,7 @@ class LocalCluster:
         self.directory = directory
         self.config = config
         self._processes = dict(processes or {})
+        self.card_reporter: Process | None = None
         self._transports: dict[str, GrpcTransport] = {}
 
     @classmethod
@@ -125,10 +130,8 @@ class LocalCluster:
         try:
             record = read_small_json(directory / RUN_FILE)
             config = record["config"]
-            processes = {
-                name: Process(int(row["pid"]), int(row["started_ticks"]))
-                for name, row in record["replicas"].items()
-            }
+            processes = {name: Process.from_row(row) for name, row in record["replicas"].items()}
+            reporter = Process.from_row(record[_REPORTER]) if _REPORTER in record else None
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError) as error:
@@ -137,11 +140,15 @@ class LocalCluster:
                 f"{path} is damaged ({error}); remove it if none of its replicas are running"
             ) from error
         try:
-            return cls(directory, load_connection(config), processes)
+            cluster = cls(directory, load_connection(config), processes)
         except ConfigError:
             if needs_config:
                 raise
-            return cls(directory, replace(embedded_config(directory, {}), path=config), processes)
+            cluster = cls(
+                directory, replace(embedded_config(directory, {}), path=config), processes
+            )
+        cluster.card_reporter = reporter
+        return cluster
 
     @classmethod
     def find_stopped(cls, directory: Path) -> Self | None:
@@ -189,8 +196,8 @@ class LocalCluster:
         return list(filter(self.alive, self.replica_ids or self._processes))
 
     def has_crashed(self) -> bool:
-        """Return whether a replica that this process started has exited with an error or a signal."""
-        return any(not each.alive() and each.exit_code for each in self._processes.values())
+        """Return whether a replica has exited, and is not known to have done so cleanly."""
+        return any(not each.alive() and each.exit_code != 0 for each in self._processes.values())
 
     def pid(self, replica_id: str) -> int:
         """Return the replica's last PID, even if it has exited, or 0 if it never started."""
@@ -239,6 +246,48 @@ class LocalCluster:
         self._write_run_file()
         return to_start
 
+    async def restart_replica(self, replica_id: str) -> None:
+        """Stop a replica, and start it with this process's software. A leader first transfers leadership."""
+        await self._terminate([replica_id], STOP_SECONDS)
+        self.start(replica_id)
+
+    def start_card_reporter(self) -> None:
+        """Start the process that reports this machine's busy GPUs, in place of any earlier one."""
+        self._stop_card_reporter()
+        arguments = [str(self.directory.resolve())]
+        self.card_reporter = Process.spawn(REPORTER_MODULE, arguments, self.log(_REPORTER))
+        self._write_run_file()
+
+    def _stop_card_reporter(self) -> None:
+        if self.card_reporter:
+            self.card_reporter.send(signal.SIGKILL)  # It has nothing to save.
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        """Exclude the other commands that restart or stop the cluster, and adopt their processes."""
+        descriptor = os.open(self.directory, os.O_RDONLY)
+        try:
+            while True:
+                with suppress(BlockingIOError):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                await asyncio.sleep(_POLL_SECONDS)
+            self.adopt_processes()
+            yield
+        finally:
+            os.close(descriptor)
+
+    def adopt_processes(self) -> None:
+        """Take over the processes that another command has started in place of exited ones."""
+        recorded = self.find(self.directory, needs_config=False)
+        if recorded is None:
+            return
+        for replica_id, process in recorded._processes.items():
+            if not self.alive(replica_id) and process.pid != self.pid(replica_id):
+                self._processes[replica_id] = process
+        if not (self.card_reporter and self.card_reporter.alive()):
+            self.card_reporter = recorded.card_reporter
+
     def record_for_user(self) -> bool:
         """Let the user find and restart the cluster from any directory. Return whether that worked."""
         if not self.is_generated:
@@ -267,8 +316,11 @@ class LocalCluster:
 
     async def stop_replicas(self, seconds: float = STOP_SECONDS) -> list[str]:
         """Send SIGTERM to all replicas, then SIGKILL after `seconds`. Return the IDs killed."""
+        self._stop_card_reporter()
+        return await self._terminate(self.running(), seconds)
+
+    async def _terminate(self, running: Sequence[str], seconds: float) -> list[str]:
         await self.close()
-        running = self.running()
         for replica_id in running:
             self.signal(replica_id, signal.SIGTERM)
         remaining = await self.wait_exited(*running, seconds=seconds) if running else []
@@ -282,6 +334,10 @@ class LocalCluster:
         self._transports = {}
         for transport in transports:
             await transport.close()
+
+    def client(self, *, timeout: float = START_SECONDS) -> Client:
+        """Return a new client with the owner's certificate."""
+        return Client(self.endpoints, tls=self.tls, token="", timeout=timeout)
 
     def transport(self, replica_id: str) -> GrpcTransport:
         """Return a direct connection to the replica, with no leader routing."""
@@ -411,11 +467,13 @@ class LocalCluster:
 
     def _write_run_file(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)
-        replicas = {
-            name: {"pid": p.pid, "started_ticks": p.started_ticks}
-            for name, p in self._processes.items()
+        replicas = {name: process.to_row() for name, process in self._processes.items()}
+        record: dict[str, object] = {
+            "config": str(Path(self.config.path).resolve()),
+            "replicas": replicas,
         }
-        record = {"config": str(Path(self.config.path).resolve()), "replicas": replicas}
+        if self.card_reporter:
+            record[_REPORTER] = self.card_reporter.to_row()
         replace_file(self.directory / RUN_FILE, f"{json.dumps(record, indent=2)}\n".encode())
 
 
@@ -487,6 +545,13 @@ class Process:
     pid: int
     started_ticks: int
     exit_code: int | None = None
+
+    @classmethod
+    def from_row(cls, row: Mapping[str, int]) -> Process:
+        return cls(int(row["pid"]), int(row["started_ticks"]))
+
+    def to_row(self) -> dict[str, int]:
+        return {"pid": self.pid, "started_ticks": self.started_ticks}
 
     @classmethod
     def spawn(cls, module: str, arguments: Sequence[str], log: Path) -> Process:

@@ -72,6 +72,12 @@ class StartedCluster:
         return 2 * stopped_count >= len(addresses)
 
     def outage_remedy(self) -> str:
+        """Return the ways to restart the cluster and to do without it, or "" if it is running."""
+        restart = self.restart_remedy()
+        down = down_command(self.directory)
+        return restart and f"{restart}, or let its work end and give it up with `{down}`"
+
+    def restart_remedy(self) -> str:
         """Return the way to restart the cluster, or "" if it is running."""
         if not self.is_stopped():
             return ""

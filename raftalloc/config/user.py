@@ -124,7 +124,8 @@ class ClusterRecord:
     """A directory in which the user has run `up`. Its run file tells whether the cluster is still started.
 
     Attributes:
-        work_ends_s: After `down`, the time until which the cluster's work may still use this machine.
+        work_ends_s: After `down` or SIGTERM, the time until which the cluster's work may still use this
+            machine. Otherwise 0.
     """
 
     directory: str

@@ -2,12 +2,16 @@
 
 import asyncio
 import os
+from unittest.mock import patch
 
 import pytest
 
 from raftalloc import SyncResourceManager
+from raftalloc.agent import busy_cards
 from raftalloc.agent import node as node_agent
-from raftalloc.api.v1.fleet_pb2 import ListNodesRequest
+from raftalloc.agent.registration import register_this_machine
+from raftalloc.api.v1.fleet_pb2 import HeartbeatRequest, ListNodesRequest
+from raftalloc.client.handles.cards import CardReader
 from raftalloc.service.leader import heartbeats
 from tests.agent.fake_nvml import Card
 from tests.server.support.workers import forked_workers  # noqa: F401 - autouse
@@ -70,7 +74,14 @@ def test_cards_follow_a_resize_and_a_migration(manager):
 
 
 @pytest.mark.slow
-def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog):
+def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog, monkeypatch):
+    read_node = CardReader._read_node
+
+    async def read_after_further_reports(reader, node_id):
+        await asyncio.sleep(0.5)
+        return await read_node(reader, node_id)
+
+    monkeypatch.setattr(CardReader, "_read_node", read_after_further_reports)
     cards[:] = [
         Card("GPU-a", used_mib=78_000),
         Card("GPU-b", busy=100),
@@ -80,11 +91,52 @@ def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog):
     until_busy(manager, [True, True, False])
     assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-c"
     assert "without an allocation" not in caplog.text
-    with pytest.MonkeyPatch.context() as patch:
-        # The next report would clear the mark before the client has read it.
-        patch.setattr(heartbeats.LoadReports, "record", lambda *_: None)
-        assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-a"
+    assert manager.acquire(gpu=1, agent_id="a").cuda_visible_devices == "GPU-a"
     assert "has GPU 0 of node" in caplog.text
+    monkeypatch.setattr(heartbeats, "MARK_KEPT_SECONDS", 0.1)
     until_busy(manager, [False, True, False])  # The allocation now explains the use of card 0.
     cards[1].busy = 0
     until_busy(manager, [False, False, False])
+
+
+def sends_report(manager, reporter):
+    fleet = type(manager.client.fleet)
+    with patch.object(fleet, "heartbeat", autospec=True, side_effect=fleet.heartbeat) as heartbeat:
+        manager.run(reporter.report(manager.client))
+    return heartbeat.called
+
+
+def test_reporter_marks_the_cards_of_a_machine_that_is_registered_later(manager, cards):
+    cards[:] = [Card("GPU-a", busy=100), Card("GPU-b")]
+    reporter = busy_cards.BusyCardReporter()
+    assert not sends_report(manager, reporter)
+    manager.run(register_this_machine(manager.client))
+    assert sends_report(manager, reporter)
+    until_busy(manager, [True, False])
+    cards[0].busy = 0
+    assert sends_report(manager, reporter)
+    until_busy(manager, [False, False])
+    assert not sends_report(manager, reporter)
+
+
+def test_reporter_sends_no_heartbeat_for_a_node_that_depends_on_its_agent(manager, cards):
+    cards[0].busy = 100
+    manager.run(node_agent.NodeAgent(manager.client).register())
+    assert not sends_report(manager, busy_cards.BusyCardReporter())
+
+
+def test_reporter_replaces_an_agents_report_only_once_it_is_outdated(manager, cards, monkeypatch):
+    cards[:] = [Card("GPU-a", busy=100), Card("GPU-b")]
+    node_id = manager.run(register_this_machine(manager.client))
+    load = {"node_id": node_id, "shares": {"cpu": 900}, "busy_devices": [0]}
+    manager.run(
+        manager.client.fleet.heartbeat(HeartbeatRequest(node_ids=[node_id], measured=[load]))
+    )
+    until_busy(manager, [True, False])
+    reporter = busy_cards.BusyCardReporter()
+    assert not sends_report(manager, reporter)
+    cards[1].busy = 100
+    assert not sends_report(manager, reporter)
+    monkeypatch.setattr(busy_cards, "AGENT_DELAY_S", 0)
+    assert sends_report(manager, reporter)
+    until_busy(manager, [True, True])

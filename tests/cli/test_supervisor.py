@@ -36,3 +36,17 @@ def test_imposed_end_stops_the_job_only_after_a_notice(end_imposed, preempt_at, 
 
     asyncio.run(supervise())
     assert job.terminate.called == is_stopped
+
+
+@pytest.mark.parametrize(("code", "is_advised"), [(LEASE_UNCONFIRMED, True), ("EXPIRED", False)])
+def test_job_that_is_stopped_for_an_outage_names_a_longer_lease(code, is_advised, capsys):
+    allocation = Mock(
+        id=1, ends_at=None, lost=Rejected(code, "lost"), wait_moved=asyncio.Event().wait
+    )
+    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=[True, False]))
+
+    async def supervise():
+        await Supervisor(Mock(), allocation, lease_s=30, notice_s=0, survives_outage=False).run(job)
+
+    asyncio.run(supervise())
+    assert ("--lease 5m" in capsys.readouterr().err) == is_advised

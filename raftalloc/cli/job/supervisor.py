@@ -75,6 +75,7 @@ class Supervisor:
                         self.was_preempted = bool(self._describe_preemption())
                     job.terminate()
                     notify(f"{notice}; stopping the command")
+                    self._advise_on_outage()
                 elif job.exit_code is not None and kill_at == math.inf:
                     kill_at = loop_time() + LEFTOVER_GRACE_S
                     job.terminate()
@@ -107,6 +108,11 @@ class Supervisor:
         if self._seconds_left() <= 0:
             return Rejected("DURATION_ENDED", f"allocation {self._original_id} has reached its end")
         return None
+
+    def _advise_on_outage(self) -> None:
+        if getattr(self._loss, "code", "") == LEASE_UNCONFIRMED:
+            minutes = max(5, math.ceil(2 * self._lease_s / 60))
+            notify(f"to outlast a longer outage, use a longer lease, such as --lease {minutes}m")
 
     def _report_outage(self) -> None:
         if self._is_riding_out and not self._is_in_outage:

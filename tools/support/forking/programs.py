@@ -56,7 +56,7 @@ def _python_program(arguments: list[str]) -> Program | None:
     match arguments:
         case ["-m", "raftalloc.server.start", *_, "--replica", replica_id]:
             return Program(arguments, REPLICA_MODULES, replica_id)
-        case ["-m", "raftalloc.cli.main", *_]:
+        case ["-m", "raftalloc.cli.main" | "raftalloc.cli.card_reporter", *_]:
             return Program(arguments, _COMMAND_MODULES)
         case ["-c", "from raftalloc.cli.main import main; main()", *_]:
             return Program(arguments, _COMMAND_MODULES)

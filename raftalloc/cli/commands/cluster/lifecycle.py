@@ -1,4 +1,4 @@
-"""Check a cluster that `up` adds to the user's, and remove one for `down` or Ctrl-C."""
+"""Check a cluster that `up` adds to the user's, and stop one for `down` or a signal."""
 
 from __future__ import annotations
 
@@ -9,14 +9,21 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.offer import remaining_work_s
 from raftalloc.base.sockets import local_ports
+from raftalloc.cli import output
+from raftalloc.cli.commands.cluster.running_work import print_running_work
 from raftalloc.cli.local_cluster import GroupError
-from raftalloc.client.client import Client
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S
 from raftalloc.config import load_config
-from raftalloc.config.clusters import RUN_FILE, StartedCluster, down_command, known_clusters
+from raftalloc.config.clusters import (
+    RUN_FILE,
+    StartedCluster,
+    down_command,
+    known_clusters,
+    up_command,
+)
 from raftalloc.config.discovery import included_files
 from raftalloc.config.options import EMBEDDED_REPLICA
-from raftalloc.config.user import ClusterRecord
+from raftalloc.config.user import ClusterRecord, load_cluster_records
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.expiry import system_time_s
@@ -39,7 +46,7 @@ def check_ports_unclaimed(cluster: LocalCluster, *, is_new: bool) -> None:
             if other.is_stopped() and os.path.samefile(other.config.path, cluster.config.path):
                 (other.directory / RUN_FILE).unlink()  # The same cluster moves to this directory.
                 continue
-            keeping = other.outage_remedy() or f"use the one in {other.directory}"
+            keeping = other.restart_remedy() or f"use the one in {other.directory}"
             raise GroupError(
                 f"{subject} cannot start, because its ports are in use by another of yours: "
                 f"{keeping}, or give it up with `{down_command(other.directory)}`{alternative}"
@@ -69,15 +76,44 @@ def check_settings_unused(cluster: LocalCluster) -> None:
 
 async def take_down(cluster: LocalCluster) -> list[str]:
     """Stop a cluster so that clients no longer find it. Return the IDs of the replicas that were killed."""
+    async with cluster.locked():
+        killed = await _stop_and_record_work(cluster)
+        cluster.forget()
+    return killed
+
+
+async def suspend(cluster: LocalCluster) -> None:
+    """Stop a cluster's replicas. Clients still find it, and see an outage."""
+    async with cluster.locked():
+        await _stop_and_record_work(cluster)
+    output.print_line(
+        "the cluster is still recorded, so your commands and programs fail until you restart it with "
+        f"`{up_command(cluster.directory)}`, or give it up with `{down_command(cluster.directory)}`",
+        error=True,
+    )
+
+
+async def _stop_and_record_work(cluster: LocalCluster) -> list[str]:
+    """Stop the replicas, and record until when no other allocator may offer this machine."""
+    directory = str(cluster.directory.resolve())
+    records = (each for each in load_cluster_records() if each.directory == directory)
+    was_suspended = not cluster.running() and any(each.work_ends_s for each in records)
+    try:
+        work_s = await _survey_work(cluster)
+    finally:  # Printing fails if the terminal is gone.
+        killed = await cluster.stop_replicas()
+    if not was_suspended:
+        rounding_s = 1 if work_s else 0
+        ClusterRecord(directory, int(system_time_s()) + rounding_s + work_s).save()
+    return killed
+
+
+async def _survey_work(cluster: LocalCluster) -> int:
+    """Print the running work, and return for how many seconds it can go on using this machine."""
     work_s = int(DEFAULT_LEASE_TTL_S)  # Assumed if the cluster cannot say.
     if cluster.running():
         with suppress(RaftallocError):
-            async with Client(
-                cluster.endpoints, tls=cluster.tls, token="", timeout=_QUERY_SECONDS
-            ) as client:
+            async with cluster.client(timeout=_QUERY_SECONDS) as client:
                 work_s = await remaining_work_s(client)
-    killed = await cluster.stop_replicas()
-    work_ends_s = int(system_time_s()) + 1 + work_s if work_s else 0
-    ClusterRecord(str(cluster.directory.resolve()), work_ends_s).save()
-    cluster.forget()
-    return killed
+                await print_running_work(client)
+    return work_s

@@ -12,29 +12,29 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.live import Live
 
-from raftalloc.agent.host import process_cpu_seconds
 from raftalloc.agent.offer import check_existing_offer, claim_machine, offering
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.base.installation import require_complete
 from raftalloc.cli import listen_host, output
+from raftalloc.cli.card_reporter import start_reporting
 from raftalloc.cli.commands.cluster import lifecycle
+from raftalloc.cli.commands.cluster.readiness import wait_while_progressing
+from raftalloc.cli.commands.cluster.restart import restart_in_turn
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import (
     DEFAULT_DIRECTORY,
-    START_SECONDS,
     GroupError,
     LocalCluster,
     find_leader,
 )
 from raftalloc.cli.signals import shutdown_event
-from raftalloc.client.client import Client
 from raftalloc.config import load_config
 from raftalloc.config.clusters import find_local_directory, is_started, started_directories
 from raftalloc.config.discovery import find_cluster
 from raftalloc.config.document import Document
 from raftalloc.config.user import user_directory
-from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
+from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
 
 DEFAULT_REPLICAS = 3
 POLL_SECONDS = 1.0
-START_ROUNDS_MAX = 15
-"""Bounds the wait for a replica that uses CPU but never responds, in units of `START_SECONDS`."""
 
 Directory = Annotated[
     Path,
@@ -109,6 +107,14 @@ def up(
             "address, or its DNS name to listen on every interface. Later starts keep it.",
         ),
     ] = None,
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="Restart the running replicas one at a time, as after an upgrade, while jobs go on. "
+            "Stops at the first that does not return. Implies --detach.",
+        ),
+    ] = False,
 ) -> None:
     """Start a cluster on this machine.
 
@@ -118,15 +124,21 @@ def up(
 
     Your commands and Python programs use the cluster until `down` or Ctrl-C.
     After a crash, a reboot or SIGTERM, they fail until you restart it.
+
+    If the cluster has this machine's GPUs, it is kept informed of the cards
+    that are in use without an allocation, and grants those last.
     """
     require_complete("starting a cluster")
     if listen is not None:
         listen_host.check_host(listen)
+    if restart and not (is_started(directory) or LocalCluster.find_stopped(directory)):
+        remedy = _suggest_directories("restart") or "omit --restart to create one"
+        raise InvalidRequest("restart", f"{directory} holds no cluster", remedy)
     cluster = _find_or_create_cluster(directory, config, replicas, any_ports=any_ports)
     if listen is not None:
         cluster = _listen_on(cluster, listen)
     running = cluster.running()
-    if running and not detach:
+    if running and not (detach or restart):
         raise GroupError(
             f"already running in {directory}: {', '.join(running)}; run `raftalloc down`, or add --detach"
         )
@@ -135,15 +147,19 @@ def up(
     if not is_started(directory):
         asyncio.run(_check_addition(cluster, register=register))
     asyncio.run(
-        _run_detached(cluster, as_json=as_json, register=register)
-        if detach
+        _run_detached(cluster, as_json=as_json, register=register, restart=restart)
+        if detach or restart
         else _run_foreground(cluster, as_json=as_json, register=register)
     )
 
 
 @local_command
 def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
-    """Stop the local cluster, keeping its data."""
+    """Stop the local cluster, keeping its data.
+
+    Lists the work that is still running. A job of `raftalloc run` is stopped
+    unless the cluster is back within its --lease.
+    """
     cluster = LocalCluster.find(directory, needs_config=False)
     running = cluster.running() if cluster else []
     killed = asyncio.run(lifecycle.take_down(cluster)) if cluster else []
@@ -155,10 +171,14 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
         note = "commands and programs no longer use that cluster"
         output.print_line(f"no replicas are running in {directory}", note=note)
     else:
-        nearest = find_local_directory()
-        others = [str(nearest)] if nearest.is_absolute() else list(map(str, started_directories()))
-        note = f"to stop another cluster, add --directory {' or '.join(others)}" if others else ""
+        note = _suggest_directories("stop")
         output.print_line(f"no replicas are running in {directory}", note=note)
+
+
+def _suggest_directories(action: str) -> str:
+    nearest = find_local_directory()
+    others = [str(nearest)] if nearest.is_absolute() else list(map(str, started_directories()))
+    return f"to {action} another cluster, add --directory {' or '.join(others)}" if others else ""
 
 
 def _find_or_create_cluster(
@@ -260,11 +280,24 @@ def _generate_with_settings(
         )
 
 
-async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
+async def _run_detached(
+    cluster: LocalCluster, *, as_json: bool, register: bool, restart: bool
+) -> None:
+    start = _restart if restart else _start
     try:
-        _announce(cluster, await _start(cluster, register=register), as_json=as_json)
+        _announce(cluster, await start(cluster, register=register), as_json=as_json)
     finally:
         await cluster.close()
+
+
+async def _restart(cluster: LocalCluster, *, register: bool) -> str:
+    """Start the stopped replicas, which the quorum will need, then restart the others. Return the leader."""
+    async with cluster.locked():
+        running = cluster.running()
+        await _start(cluster, register=register)
+        leader = await restart_in_turn(cluster, running)
+        await start_reporting(cluster)  # The reporter may have ended with a sole replica.
+    return leader
 
 
 async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
@@ -282,11 +315,12 @@ async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: boo
             ready.cancel()
             stop.cancel()
             await asyncio.wait((ready, stop))
-            # A shutdown of the machine sends SIGTERM, and the cluster must outlive that.
-            if shutdown.signum == signal.SIGINT and is_started(cluster.directory):
-                await lifecycle.take_down(cluster)
-            else:
+            if not (shutdown.is_set() and is_started(cluster.directory)):
                 await cluster.stop_replicas()
+            elif shutdown.signum == signal.SIGINT:
+                await lifecycle.take_down(cluster)
+            else:  # A shutdown of the machine sends SIGTERM, and the cluster must outlive that.
+                await lifecycle.suspend(cluster)
 
 
 async def _start(cluster: LocalCluster, *, register: bool) -> str:
@@ -298,12 +332,13 @@ async def _start(cluster: LocalCluster, *, register: bool) -> str:
         _record(cluster, is_new=is_new)
         if started:  # Stdout is reserved for the result, which may be JSON.
             output.print_line("", note=f"starting {', '.join(started)} ...", error=True)
-        leader = await _wait_while_progressing(cluster)
+        leader = await wait_while_progressing(cluster)
         if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
             print_replica_warnings(await cluster.statuses(), has_leader=True)
         await _offer_machine(cluster, register=register, was_down=not (is_new or was_started))
         if is_new and "reservations" in cluster.config.setup:
             await _book_reservations(cluster)
+        await start_reporting(cluster)
     except (RaftallocError, asyncio.CancelledError):
         for replica_id in started:
             await cluster.kill(replica_id)
@@ -336,9 +371,7 @@ def _is_found_here(cluster: LocalCluster) -> bool:
 
 
 async def _offer_machine(cluster: LocalCluster, *, register: bool, was_down: bool) -> None:
-    async with Client(
-        cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
-    ) as client:
+    async with cluster.client() as client:
         if was_down:  # Another allocator may have taken the machine meanwhile.
             await check_existing_offer(client)
         if register:
@@ -347,45 +380,12 @@ async def _offer_machine(cluster: LocalCluster, *, register: bool, was_down: boo
             output.print_line("", note=f"registered this machine as node {node_id}", error=True)
 
 
-async def _wait_while_progressing(cluster: LocalCluster) -> str:
-    """Return the leader once every replica responds. A busy machine may take minutes for that."""
-    logs = cluster.directory / "logs"
-    progress: dict[str, float] = {}
-    rounds = 0
-    while True:
-        try:
-            await cluster.wait_responsive(seconds=START_SECONDS)
-            return await cluster.wait_leader(seconds=START_SECONDS)
-        except Unavailable as error:
-            rounds += 1
-            before, progress = progress, await _measure_progress(cluster)
-            if progress == before or rounds == START_ROUNDS_MAX:
-                stalled = Unavailable(f"the replicas did not finish starting: {error}")
-                vars(stalled)["remedy"] = f"see the logs in {logs}"  # The default advises `up`.
-                raise stalled from error
-            output.print_line("", note=f"still starting; the logs are in {logs}", error=True)
-
-
-async def _measure_progress(cluster: LocalCluster) -> dict[str, float]:
-    """Return the CPU time of the replicas that do not respond, or else every applied index."""
-    silent: dict[str, float] = {}
-    applied: dict[str, float] = {}
-    for name, status in (await cluster.statuses()).items():
-        if isinstance(status, RaftallocError):
-            silent[name] = process_cpu_seconds(cluster.pid(name)) if cluster.alive(name) else 0.0
-        else:
-            applied[name] = status.applied_index
-    return silent or applied
-
-
 async def _book_reservations(cluster: LocalCluster) -> None:
     """Book the file's reservations that need this machine, and report those that do not fit."""
     from raftalloc.server.setup.plan import Plan  # Slow to import.
 
     plan = Plan(cluster.config)
-    async with Client(
-        cluster.endpoints, tls=cluster.tls, token="", timeout=START_SECONDS
-    ) as client:
+    async with cluster.client() as client:
         await plan.compare(client)
         rejections = await plan.apply(
             client, lambda change: output.print_line(change.title, error=True)
@@ -400,7 +400,7 @@ async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool
     live = Live(console=screen, auto_refresh=False) if screen.is_terminal and not silent else None
     previous = ""
     with live or nullcontext():
-        while cluster.running() and not shutdown.is_set():
+        while not shutdown.is_set() and await _is_running(cluster):
             statuses = by_endpoint(cluster, await cluster.statuses())
             leader = find_leader(statuses) or "none"
             current = f"leader: {leader}, {len(cluster.running())} of {len(cluster.replica_ids)} replicas running"
@@ -409,17 +409,29 @@ async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool
             elif current != previous and not silent:
                 output.print_line(current)
             previous = current
-            await _pause(shutdown)
-    if cluster.has_crashed() and not shutdown.is_set():  # A service manager then restarts it.
+            await _pause(cluster, shutdown)
+    was_stopped = shutdown.is_set() or not is_started(cluster.directory)
+    if cluster.has_crashed() and not was_stopped:  # A service manager then restarts it.
         raise GroupError(f"every replica has exited; see the logs in {cluster.directory / 'logs'}")
 
 
-async def _pause(shutdown: asyncio.Event) -> None:
-    try:
-        async with asyncio.timeout(POLL_SECONDS):
-            await shutdown.wait()
-    except TimeoutError:
-        return
+async def _is_running(cluster: LocalCluster) -> bool:
+    """Return whether any replica runs, including those that `up --restart` has replaced."""
+    if len(cluster.running()) < len(cluster.replica_ids):
+        cluster.adopt_processes()
+    if cluster.running() or not is_started(cluster.directory):
+        return bool(cluster.running())
+    async with cluster.locked():  # Wait for the outcome of a restart or a `down`.
+        return bool(cluster.running())
+
+
+async def _pause(cluster: LocalCluster, shutdown: asyncio.Event) -> None:
+    """End early with the last replica, or the replicas of an `up` after `down` would be adopted."""
+    exited = asyncio.create_task(cluster.wait_exited(seconds=POLL_SECONDS))
+    stop = asyncio.create_task(shutdown.wait())
+    await asyncio.wait((exited, stop), return_when=asyncio.FIRST_COMPLETED)
+    exited.cancel()
+    stop.cancel()
 
 
 def by_endpoint(cluster: LocalCluster, statuses: Statuses) -> Statuses:
