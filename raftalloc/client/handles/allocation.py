@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 from raftalloc.api.v1 import allocator_pb2, analytics_pb2, types_pb2
 from raftalloc.client.handles.cleanup import CANCEL_GRACE_S, CleanupTasks
 from raftalloc.client.handles.granted_rates import GrantedRates
+from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.nesting import enter_block
 from raftalloc.client.handles.reactions import LossGuard, NoticeCallback, on_this_loop
 from raftalloc.client.handles.tracking import (
@@ -338,7 +339,8 @@ class Allocation:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         for member in self.members if extension_ms else ():
             check_extendable(member._message, field="extension")
-        for member in self.members:
+
+        async def renew_member(member: Allocation) -> None:
             request = allocator_pb2.RenewRequest(
                 allocation_id=member.id,
                 fencing_token=member.fencing_token,
@@ -346,6 +348,8 @@ class Allocation:
                 extension_ms=extension_ms,
             )
             member._update((await self._client.allocator.renew(request)).allocation)
+
+        await call_each(self.members, renew_member)
 
     @_on_session_loop
     async def resize(self, resources: Mapping[str, Amount]) -> None:
@@ -458,11 +462,7 @@ class Allocation:
         Raises:
             Unavailable: The cluster could not be reached.
         """
-        await self._session.cleanups.run(self._finish_moves())
-
-    async def _finish_moves(self) -> None:
-        for tracker in self._trackers:
-            await tracker.finish_move()
+        await self._session.cleanups.run(call_each(self._trackers, AllocationTracker.finish_move))
 
     async def release(self) -> None:
         """Release every member. Does nothing if not granted or already released.
@@ -560,29 +560,27 @@ class Allocation:
         await self._session.cleanups.run(self._release_members())
 
     async def _release_members(self) -> None:
-        first_error: Rejected | None = None
         for member in self.members:
             member._rates.stop()
-            try:
-                if member._tracker is not None:
-                    async with member._releasing:  # A concurrent release would look like a loss.
-                        await member._tracker.release()
-            except Rejected as error:
-                first_error = first_error or error
-            except (Unavailable, OutcomeUnknown, ReplicaFailed, asyncio.CancelledError):
-                self._release_in_background()
-                raise
-        if first_error is not None:
-            raise first_error
+        try:
+            await call_each(self.members, Allocation._release_member)
+        except (Unavailable, OutcomeUnknown, ReplicaFailed, asyncio.CancelledError):
+            self._release_in_background()
+            raise
+
+    async def _release_member(self) -> None:
+        assert self._tracker is not None, "every member has a tracker"
+        async with self._releasing:  # A concurrent release would look like a loss.
+            await self._tracker.release()
 
     def _release_in_background(self) -> None:
-        for member in self.members:
-            member._rates.stop()
+        remaining: list[types_pb2.Allocation] = []
         for tracker in self._trackers:
             if not (tracker.released or tracker.is_rolling_back):
                 tracker.is_rolling_back = True
-                for message in filter(None, (tracker.previous, tracker.message)):
-                    self._session.rollbacks.release(message)
+                remaining += filter(None, (tracker.previous, tracker.message))
+        if remaining:
+            self._session.rollbacks.release(remaining)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""

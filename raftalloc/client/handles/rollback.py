@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S, build_release_request
+from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, live_members, queued_part, withdraw
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.retry import long_poll_backoff
@@ -29,7 +30,7 @@ from raftalloc.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from raftalloc.client.client import Client
     from raftalloc.client.rpc.receipts import Receipt
@@ -70,11 +71,13 @@ class Rollbacks:
             commands="`raftalloc reservation list`, and cancel it",
         )
 
-    def release(self, allocation: types_pb2.Allocation) -> Rollback:
+    def release(self, members: Sequence[types_pb2.Allocation]) -> Rollback:
+        """Release one or more members of a request."""
+        first, *others = members
         return self._start(
-            partial(self._release, allocation),
-            f"allocation {allocation.id}",
-            has_lease=bool(allocation.lease_ttl_ms),
+            partial(call_each, members, self._release),
+            f"allocation {first.id}" + (f" and {len(others)} more" if others else ""),
+            has_lease=bool(first.lease_ttl_ms),
         )
 
     async def close(self, timeout: float) -> None:
@@ -152,7 +155,7 @@ class Rollbacks:
             await withdraw(self._client, queued.request_id, agent_id)
             allocations = await live_members(self._client, queued.request_id, agent_id)
         live = [each for each in allocations if each.state != each.STATE_ENDED]
-        await asyncio.gather(*map(self._release, live))
+        await call_each(live, self._release)
 
     async def _undo_reservation(self, receipt: Receipt) -> None:
         await self._learn_outcome(receipt, _RESERVE, reservations_pb2.ReserveResponse)

@@ -1,4 +1,4 @@
-"""A tenant's requests wait through outages, and in large numbers, on this release's server and on 0.5.0."""
+"""A tenant's requests wait and end through outages, and in large numbers, on this release's server and on 0.5.0."""
 
 import asyncio
 from collections import Counter
@@ -8,11 +8,13 @@ import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
-from raftalloc.client.handles import long_waits
+from raftalloc.client.handles import long_waits, members
+from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.waiting import joining, polls, renewals
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.rpc.first_contact import FirstContact
 from raftalloc.client.rpc.transport import GrpcTransport
+from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
 from tests.marks import skip_or_fail
@@ -111,6 +113,54 @@ async def use(manager, **options):
 
 async def live_ids(manager):
     return sorted(each.id for each in await list_allocations(manager, TEAM["agent_id"]))
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_members_are_renewed_and_released_in_batches(with_managers, network, monkeypatch, gang):
+    monkeypatch.setattr(members, "ROWS_MAX", 25)
+
+    async def scenario(manager, _):
+        async with manager.acquire(cpu=1, count=CORES, gang=gang, lease_ttl="1h", **TEAM) as held:
+            await held.renew()
+            assert network.answered["Apply"] == 2
+        assert network.answered["Apply"] == 4
+        assert not await live_ids(manager)
+
+    with_managers(scenario)
+
+
+def test_ended_member_does_not_stop_the_release_of_later_batches(with_managers, monkeypatch):
+    monkeypatch.setattr(members, "ROWS_MAX", 2)
+
+    async def scenario(manager, _):
+        held = await manager.acquire(cpu=1, count=5, **TEAM)
+        await manager.client.allocator.release(build_release_request(held._message))
+        with pytest.raises(Rejected) as raised:
+            await held.release()
+        assert raised.value.code == "ALREADY_ENDED"
+        assert not await live_ids(manager)
+
+    with_managers(scenario)
+
+
+def test_members_share_one_rollback_through_an_outage(with_managers, monkeypatch):
+    monkeypatch.setattr(members, "ROWS_MAX", 2)
+
+    async def unavailable(*_):
+        raise Unavailable("no leader")
+
+    async def scenario(manager, _):
+        held = await manager.acquire(cpu=1, count=5, lease_ttl="1h", **TEAM)
+        rollbacks = manager._connect().background.rollbacks.running
+        with monkeypatch.context() as outage:
+            outage.setattr(AllocatorService, "release", unavailable)
+            with pytest.raises(Unavailable):
+                await held.release()
+            assert len(rollbacks) == 1
+        await until(lambda: not rollbacks)
+        assert not await live_ids(manager)
+
+    with_managers(scenario)
 
 
 def test_gathered_waiters_are_granted_without_listing(with_managers, network, version, monkeypatch):
