@@ -2,10 +2,12 @@
 
 `workload` defines the fleet and its tasks. `--quick` only shows that the cases work: it runs a tenth
 of the nodes and agents, which saturates nothing, so it omits the release and the ratios.
+An unpaced load reports a peak only together with what was saturated; see `saturation`.
 `--case` selects from these loads of real managers, on which the release runs its own client:
 
-    steady          500 on a fleet with free capacity: at 10,000 tasks a minute, and then saturated
-    queue           1,000 compete for 60 nodes: paced at the release's peak rate, and then saturated
+    steady          500 on a fleet with free capacity: at 10,000 tasks a minute, and then unpaced
+    queue           1,000 compete for 60 nodes, at the same two rates
+    bystanders      10,000 unrelated tasks a minute, while 150 wait for GPUs, a provider or a quota
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
     maintenance     200 keep a deep queue through rolling restarts, crashes and slow disks
@@ -15,7 +17,7 @@ and from these, whose lighter agents can saturate a replica from one core:
     free            2,000 agents saturate a replica, and the fleet has free capacity
     deep            they compete for 120 nodes of a full fleet, and the queue stays deep
     budgets         like `free`, and every tenant has a cost budget
-    paced           like `free`, but they offer only the release's peak rate
+    paced           like `free`, but they offer only the rate that the release reached
     overload        like `free`, and then with three times the agents: at once, and 30 seconds later
     replicated      like `free`, on three replicas
     callers         one caller's latency, and the rate of columnar batches
@@ -38,7 +40,7 @@ from typing import Final
 from tools.bench.agents import agents
 from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
-from tools.bench.busy.managers import loads, maintenance
+from tools.bench.busy.managers import bystanders, loads, maintenance
 from tools.bench.busy.replica import Load
 from tools.bench.busy.shortages import SHORTAGES
 from tools.bench.busy.simulated import stages as simulated
@@ -52,9 +54,9 @@ NAME: Final = "busy"
 BASELINE: Final = "0.6.0"
 AGENTS: Final = 2_000
 LOAD_SECONDS: Final = 15
-CALLER_ROUNDS: Final = 6
+CALLER_ROUNDS: Final = 4
 QUICK_RATE: Final = 17
-"""The tasks per second of `paced` when there is no baseline."""
+"""The tasks per second of the paced loads in a quick run, and of `paced` without a baseline."""
 FREE: Final = Load(workload.NODES, workload.NODES, (AGENTS,))
 LOADS: Final = {
     "free": FREE,
@@ -67,10 +69,17 @@ LOADS: Final = {
 STEADY: Final = replace(FREE, agents=(500,), rate=10_000 / 60)
 FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
-MANAGER_CASES: Final = ("steady", "queue", "fan_out", "surge", "maintenance")
+MANAGER_CASES: Final = ("steady", "queue", "bystanders", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
 CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
-_WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
+_WITHOUT_BASELINE: Final = ("steady", "bystanders", "paced", "overload", "maintenance")
+_PACED_STAGES: Final = (
+    "paced",
+    "steady_paced",
+    "steady_replicated_paced",
+    "queue_paced",
+    "beside_provider",
+)
 _BASELINE_PREFIX: Final = "baseline_"
 
 
@@ -176,13 +185,15 @@ async def _measure_managers(
     if case == "maintenance":
         load = replace(LOADS["deep"].divided_by(40 if context.quick else 10), replicas=3)
         return await maintenance.measure(directory, load, divisor)
+    rate = QUICK_RATE if context.quick else STEADY.rate
+    if case == "bystanders":
+        return {
+            f"beside_{name}": await bystanders.measure(directory / name, tree, name, rate, seconds)
+            for name in bystanders.QUEUES
+        }
     if case == "queue":
-        peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}queue_grants")
-        rate = 0 if is_baseline else peak or 0
-        if context.quick:
-            rate = QUICK_RATE
         # More managers would saturate their own core before the replica's.
-        load = replace(LOADS["deep"].divided_by(2 * divisor), rate=rate)
+        load = replace(LOADS["deep"].divided_by(2 * divisor), rate=0 if is_baseline else rate)
         return await loads.measure_queue(directory, tree, load, seconds, case)
     measure_size = loads.measure_surge if case == "surge" else loads.measure_fan_out
     sizes: tuple[int, ...] = SURGES if case == "surge" else FAN_OUTS
@@ -199,11 +210,11 @@ def _measure_replica(
 ) -> dict[str, Results]:
     load = LOADS[case].divided_by(10 if context.quick else 1)
     if case == "paced":
-        peak = context.figures.median(NAME, f"{_BASELINE_PREFIX}free_grants")
-        load = replace(load, rate=peak or QUICK_RATE)
+        reached = context.figures.median(NAME, f"{_BASELINE_PREFIX}free_grants")
+        load = replace(load, rate=reached or QUICK_RATE)
     seconds = LOAD_SECONDS / (5 if context.quick else 1)
     measured = asyncio.run(replica.measure(directory, tree, load, seconds))
-    stages = ("peak", "surge", case) if case == "overload" else (case,)
+    stages = ("before_surge", "surge", case) if case == "overload" else (case,)
     return dict(zip(stages, measured, strict=True))
 
 
@@ -222,23 +233,25 @@ def _compare_with_targets(figures: Figures) -> None:
         ("CPU for idle holders", "holders_cpu", "at most 1.1"),
         ("CPU of rollups per task", "free_rollup_cpu", ""),
         *(
-            (f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "")
+            (f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "at least 0.9")
             for n in simulated.FULL_FLEET_DEPTHS
         ),
     ):
         label = f"{name} / {BASELINE}" + (f" (target: {target})" if target else "")
         figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
     for label, over, under in (
+        ("p99 beside a queue for a provider / GPUs (target: at most 2)", "beside_provider_p99", "beside_gpu_p99"),
+        ("p99 beside a queue for a quota / GPUs (target: at most 2)", "beside_parent_p99", "beside_gpu_p99"),
         ("CPU, 20,000 gathered / 2,000 (target: at most 12)", "fan_out_20000_leader_cpu", "fan_out_2000_leader_cpu"),
         (f"other's p99, surge of 2,000 / 1,000 on {BASELINE}", "surge_2000_other_p99", "baseline_surge_1000_other_p99"),
         ("gap in a rolling restart, lagging / not (target: at most 2)", "restart_away_gap", "restart_current_gap"),
         ("gap after a kill, a follower lagging / not (target: at most 2)", "kill_lagging_gap", "kill_current_gap"),
         ("gap after all are killed / idle start (target: at most 3)", "kill_all_gap", "idle_start"),
-        (f"paced rate / peak of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
-        ("grants with three times the agents / peak (target: about 1)", "overload_grants", "peak_grants"),
-        ("the same, just after they arrive", "surge_grants", "peak_grants"),
-        ("peak / rate of rollups on a core, free (target: under 1)", "free_grants", "free_rollup_rate"),
-        ("peak / rate of rollups on a core, deep (target: under 1)", "deep_grants", "deep_rollup_rate"),
+        (f"paced rate / unpaced rate of {BASELINE} (target: about 1)", "paced_grants", "baseline_free_grants"),
+        ("grants with three times the agents / before (target: about 1)", "overload_grants", "before_surge_grants"),
+        ("the same, just after they arrive", "surge_grants", "before_surge_grants"),
+        ("grants / rate of rollups on a core, free (target: under 1)", "free_grants", "free_rollup_rate"),
+        ("grants / rate of rollups on a core, deep (target: under 1)", "deep_grants", "deep_rollup_rate"),
         ("CPU per grant, 1,000 waiting / none (target: at most 4)", "waiting_0_grants", "waiting_1000_grants"),
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
@@ -248,7 +261,7 @@ def _compare_with_targets(figures: Figures) -> None:
         for name in SHORTAGES:
             label = f"CPU, {depth:,} wait for {name} / gpu on {BASELINE} (target: at most 3)"
             figures.relate(label, (NAME, f"{name}_{depth}_cpu"), gpu_queue)
-    for stage in "paced", "steady_paced", "steady_replicated_paced", "queue_paced":
+    for stage in _PACED_STAGES:
         if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
             figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)
 

@@ -26,6 +26,7 @@ from raftalloc.client.client import Client
 from tools.bench.agents.generator import Generators, on_cores
 from tools.bench.agents.steady import AGENT_CORES, CORES, SERVER_CORES, Results
 from tools.bench.busy import workload
+from tools.bench.busy.saturation import UtilizationMeter
 from tools.bench.figures import quantiles_ms
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.support import trees
@@ -94,10 +95,10 @@ async def measure(directory: Path, tree: Path, load: Load, seconds: float) -> li
                     await child.call("begin", period=agents / load.rate if load.rate else 0)
                     # Paced agents start in turn, and the replica's heap grows until all of them have.
                     await _warm_up(generators, agents if load.rate else agents // 2)
-                    results.append(await _observe(running, manager, generators, seconds))
+                    results.append(await _observe(running, manager, generators, load, seconds))
                 if load.settle_seconds:
                     await asyncio.sleep(load.settle_seconds)
-                    results.append(await _observe(running, manager, generators, seconds))
+                    results.append(await _observe(running, manager, generators, load, seconds))
             rollup_seconds = await _catch_up_rollups(running, client) - rollups_before
     tasks = generators.calls - calls_before
     results[-1]["rollup_cpu"] = (1000 * rollup_seconds / tasks, "ms a task")
@@ -174,7 +175,11 @@ async def _warm_up(generators: Generators, tasks: int) -> None:
 
 
 async def _observe(
-    running: BenchCluster, manager: ResourceManager, generators: Generators, seconds: float
+    running: BenchCluster,
+    manager: ResourceManager,
+    generators: Generators,
+    load: Load,
+    seconds: float,
 ) -> Results:
     cluster = running.replicas
     followers = [name for name in cluster.replica_ids if name != running.leader]
@@ -195,7 +200,9 @@ async def _observe(
         shed_before = await asyncio.to_thread(read_metric, running, _SHED_CALLS)
         before = await read_counters()
         await generators.collect()
+        meter = UtilizationMeter(running, [child.pid for child in generators.children])
         critical_seconds = await _probe(manager, seconds)
+        utilization = meter.read()
         spent = {name: value - before[name] for name, value in (await read_counters()).items()}
         tally = await generators.collect()
         shed = await asyncio.to_thread(read_metric, running, _SHED_CALLS) - shed_before
@@ -213,6 +220,8 @@ async def _observe(
         "from_queue": (100 * tally.queued_grants / grants, "%"),
         "lost_leases": (lost_leases, "leases"),
     }
+    if not load.rate:
+        results |= utilization.name_limit(grants / elapsed)
     if followers:
         results["follower_cpu"] = (1000 * spent["followers"] / len(followers) / grants, "ms a task")
     return results | _summarize_latencies({**tally.call_seconds, "critical": critical_seconds})

@@ -59,8 +59,8 @@ async def measure(context: Context) -> None:
                 while not cluster.is_compiled():
                     await loader.call("load", seconds=WARM_SECONDS)
                 context.log(f"run {run + 1} of {context.runs}: without watchers")
-                peak_rate = await _load(context, cluster, loader, "alone")
-                pace = max(min(PACE, peak_rate * 2 / 3), WATCHED_PACE + SIZE)
+                unpaced_rate = await _load(context, cluster, loader, "alone")
+                pace = max(min(PACE, unpaced_rate * 2 / 3), WATCHED_PACE + SIZE)
                 context.log(f"run {run + 1} of {context.runs}: the same at {pace:,.0f} a second")
                 context.figures.add(NAME, "paced_to", pace, "1/s")
                 await _load(context, cluster, loader, "paced_alone", pace)

@@ -23,7 +23,7 @@ from tools.bench.support.children import serve_commands
 
 SIZE: Final = 1_000
 PRIORITIES: Final = (MEDIUM, LOW, LOW, LOW, LOW, LOW)
-"""At three times the peak rate, MEDIUM work alone needs half of the cluster."""
+"""At three times the closed-loop rate, MEDIUM work alone needs half of the cluster."""
 CALLERS: Final = 32
 """Callers per priority that retry: enough for LOW to exceed its share of the queue 2.5 times."""
 LEASES: Final = 100

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 NAME: Final = "throttle"
 OVERLOAD: Final = 3
-PEAK_CALLERS: Final = (4, 8, 16)
-"""The peak rate is sustained with the best of these numbers of batches in flight."""
+CLOSED_LOOP_CALLERS: Final = (4, 8, 16)
+"""The closed-loop rate is that of the best of these numbers of batches in flight."""
 WARM_SECONDS: Final = 1.0
 
 
@@ -76,7 +76,7 @@ async def measure_limiters(context: Context, cluster: harness.BenchCluster) -> N
 
 
 async def measure_overload(context: Context, cluster: harness.BenchCluster) -> None:
-    """Find the peak rate, then offer a multiple of it. The probe runs during both.
+    """Find the closed-loop rate, then offer a multiple of it. The probe runs during both.
 
     In the case `overload`, callers honour the retry delay, so excess work backs up in the client.
     In `flood`, all of it reaches the leader.
@@ -87,7 +87,7 @@ async def measure_overload(context: Context, cluster: harness.BenchCluster) -> N
             load.call(command, seconds=seconds, **arguments), probe.call("probe", seconds=seconds)
         )
 
-    async def measure_peak() -> float:
+    async def measure_closed_loop() -> float:
         """Run for as long as a case, so that both include snapshots."""
         rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
         assert rates["goodput"], "no batch completed in time"
@@ -96,7 +96,7 @@ async def measure_overload(context: Context, cluster: harness.BenchCluster) -> N
     async def term() -> int:
         return (await cluster.replicas.status(await cluster.replicas.wait_leader())).term
 
-    await cluster.start_rollups()  # Starting them later would lower the peak.
+    await cluster.start_rollups()  # Starting them later would lower the rate.
     async with AsyncExitStack() as stack:
         load = await cluster.caller("load", module="tools.bench.throttling.overload")
         stack.push_async_callback(load.stop)
@@ -105,22 +105,26 @@ async def measure_overload(context: Context, cluster: harness.BenchCluster) -> N
         while not cluster.is_compiled():
             await load.call("closed_loop", seconds=WARM_SECONDS, callers=1)
         trials = {}
-        for callers in PEAK_CALLERS:
+        for callers in CLOSED_LOOP_CALLERS:
             rates, _ = await run("closed_loop", context.seconds, callers=callers)
             trials[callers] = rates["goodput"]
         best = max(trials, key=trials.get)
         add = partial(context.figures.add, NAME)
-        peaks = [await measure_peak()]
+        closed_loops = [await measure_closed_loop()]
         for case in ("overload", "flood"):
-            offered, first_term = OVERLOAD * peaks[-1], await term()
+            offered, first_term = OVERLOAD * closed_loops[-1], await term()
             rates, probed = await run(
                 "open_loop", 4 * context.seconds, rate=offered, flood=case == "flood"
             )
-            # The machine's speed drifts, so compare each case with the peaks on both sides of it.
-            peaks.append(await measure_peak())
-            peak = fmean(peaks[-2:])
-            add(f"{case}_peak", peak, "allocations/s")
-            add(f"{case}_goodput_over_peak", rates["goodput"] / peak, "x (target: 0.8)")
+            # The machine's speed drifts, so compare each case with the closed loops on both sides of it.
+            closed_loops.append(await measure_closed_loop())
+            closed_loop = fmean(closed_loops[-2:])
+            add(f"{case}_closed_loop", closed_loop, "allocations/s")
+            add(
+                f"{case}_goodput_over_closed_loop",
+                rates["goodput"] / closed_loop,
+                "x (target: 0.8)",
+            )
             for name, rate in rates.items():
                 add(f"{case}_{name}", rate, "allocations/s")
             p50, p99 = quantiles_ms(probed["latencies"])
@@ -135,4 +139,6 @@ def relate(figures: Figures) -> None:
     figures.relate(title, (NAME, "limiter_rate"), [(NAME, "limits_rate", 1.0)])
 
 
-BENCH: Final = Bench(NAME, "the rate limiter, and a cluster at 3 times its peak", measure, relate)
+BENCH: Final = Bench(
+    NAME, "the rate limiter, and a cluster at 3 times its closed-loop rate", measure, relate
+)

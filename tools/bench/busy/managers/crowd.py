@@ -32,6 +32,9 @@ class Crowd:
     async def pace(self, rate: float) -> None:
         await self.child.call("pace", rate=rate)
 
+    async def saturate(self) -> None:
+        await self.child.call("saturate")
+
     async def wait_until(self, condition: Callable[[Record], bool]) -> None:
         async with asyncio.timeout(_WAIT_SECONDS):
             await self._collect()

@@ -15,6 +15,7 @@ from tools.bench.agents.generator import on_cores
 from tools.bench.agents.steady import AGENT_CORES, CORES, Results
 from tools.bench.busy.managers.crowd import Crowd, open_crowd
 from tools.bench.busy.replica import Load, read_metric, set_up_fleet, start_replicas
+from tools.bench.busy.saturation import UtilizationMeter
 from tools.bench.figures import quantiles_ms
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.support.harness import BenchCluster
@@ -39,21 +40,20 @@ async def deep_queue(running: BenchCluster, tree: Path, load: Load) -> AsyncIter
             yield crowd
 
 
-async def observe_queue(
-    running: BenchCluster, crowd: Crowd, rate: float, seconds: float
+async def observe(
+    running: BenchCluster, crowd: Crowd, seconds: float, *, seeks_peak: bool = False
 ) -> Results:
-    """Measure the busy workload at `rate` tasks a second, or at 0, saturated."""
-    await crowd.pace(rate)
+    """Warm up, and then measure the crowd's grants for `seconds`."""
     await asyncio.sleep(seconds / 2)
     warm_up = await crowd.take()
     started = time.perf_counter()
     leader_before = _leader_cpu(running)
-    managers_before = cpu_seconds(crowd.child.pid)
+    meter = UtilizationMeter(running, [crowd.child.pid])
     await asyncio.sleep(seconds)
     record = await crowd.take()
     elapsed = time.perf_counter() - started
     leader = _leader_cpu(running) - leader_before
-    managers = cpu_seconds(crowd.child.pid) - managers_before
+    utilization = meter.read()
     grants = len(record.grant_times)
     assert grants, f"no request was granted: {record.errors}"
     p50, p99 = quantiles_ms(record.latencies)
@@ -61,26 +61,29 @@ async def observe_queue(
         "grants": (grants / elapsed, "1/s"),
         "grants_per_cpu": (grants / leader, "per CPU second"),
         "cpu": (100 * leader / elapsed, "% of a core"),
-        "generator_cpu": (100 * managers / elapsed, "% of a core"),
+        "generator_cpu": (100 * utilization.generator, "% of a core"),
         "queued": (100 * record.queued / len(record.latencies), "%"),
         "p50": (p50, "ms"),
         "p99": (p99, "ms"),
         "errors": (warm_up.errors.total() + record.errors.total(), "calls"),
+        **(utilization.name_limit(grants / elapsed) if seeks_peak else {}),
     }
 
 
 async def measure_queue(
     directory: Path, tree: Path, load: Load, seconds: float, name: str
 ) -> dict[str, Results]:
-    """Measure the busy workload at `load.rate`, unless that is 0, and then saturated."""
+    """Measure the busy workload at `load.rate`, unless that is 0, and then unpaced with short tasks."""
     stages = {}
     async with (
         start_replicas(directory, tree, load.replicas) as running,
         deep_queue(running, tree, load) as crowd,
     ):
         if load.rate:
-            stages[f"{name}_paced"] = await observe_queue(running, crowd, load.rate, seconds)
-        stages[name] = await observe_queue(running, crowd, 0, seconds)
+            await crowd.pace(load.rate)
+            stages[f"{name}_paced"] = await observe(running, crowd, seconds)
+        await crowd.saturate()
+        stages[name] = await observe(running, crowd, seconds, seeks_peak=True)
     return stages
 
 

@@ -1,4 +1,4 @@
-"""Restarts, crashes and slow disks on three replicas, under a deep queue at half their peak rate."""
+"""Restarts, crashes and slow disks on three replicas, under a deep queue at half its unpaced rate."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from unittest import mock
 
 from raftalloc.cli.local_cluster import LocalCluster
 from tools.bench.agents.steady import Results
+from tools.bench.busy.managers import loads
 from tools.bench.busy.managers.crowd import Crowd, open_crowd
-from tools.bench.busy.managers.loads import deep_queue, observe_queue
 from tools.bench.busy.replica import Load, start_replicas
 from tools.bench.support.children import ROOT
 
@@ -45,12 +45,13 @@ async def measure(directory: Path, load: Load, divisor: int) -> dict[str, Result
     with mock.patch.dict(os.environ, injection):
         async with (
             start_replicas(directory / "busy", ROOT, 3) as running,
-            deep_queue(running, ROOT, load) as crowd,
+            loads.deep_queue(running, ROOT, load) as crowd,
         ):
             cluster = running.replicas
-            peak = (await observe_queue(running, crowd, 0, 10 / divisor))["grants"]
-            stages["maintenance"] = {"peak": peak}
-            await crowd.pace(peak[0] / 2)
+            await crowd.pace(0)
+            unpaced = (await loads.observe(running, crowd, 10 / divisor))["grants"]
+            stages["maintenance"] = {"unpaced": unpaced}
+            await crowd.pace(unpaced[0] / 2)
             await asyncio.sleep(_SETTLE_SECONDS)
             observe = partial(_observe, cluster, crowd)
             stages["restart_current"] = await observe(_restart_in_turn(cluster, 0))

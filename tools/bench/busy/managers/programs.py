@@ -29,9 +29,12 @@ from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.manager import backend
 from raftalloc.server.transport.wakeups import merge_grpc_wakeups
 from tools.bench.busy import workload
+from tools.bench.busy.shortages import COMPETING, SHORTAGES, UNRELATED
 from tools.bench.support.children import serve_commands
 
 STARTS_PER_SECOND: Final = 100
+_SATURATING_SPEED_UP: Final = 900
+"""The mean task then runs for 50 ms."""
 
 
 @dataclass(slots=True)
@@ -63,6 +66,7 @@ class Programs:
         self._has_begun = asyncio.Event()
         self._release_interval = 0.0
         self._next_release = 0.0
+        self._speed_up = workload.SPEED_UP
 
     async def queue(self, number: int) -> None:
         """Run the busy workload. The next task is queued before the last is released."""
@@ -79,7 +83,7 @@ class Programs:
             await self._release(held)
             held = await granted
             await self._has_begun.wait()
-            await asyncio.sleep(task.run_ms / 1000 / workload.SPEED_UP)
+            await asyncio.sleep(task.run_ms / 1000 / self._speed_up)
             await self._wait_for_release_turn()
 
     async def steady(self, number: int, tenant: str, interval: float) -> None:
@@ -88,6 +92,23 @@ class Programs:
         while True:
             self._spawn(self._hold(number, tenant, 0.1, memory="1MiB"))
             await asyncio.sleep(interval)
+
+    async def compete(self, number: int, shortage: str, teams: int) -> None:
+        """Wait for a scarce thing and hold it for about two seconds, in a loop."""
+        await asyncio.sleep(number / STARTS_PER_SECOND)
+        rng = Random(number)
+        while True:
+            options = _task_options(SHORTAGES[shortage].draw_competing(rng, teams, number))
+            await self._hold(number, f"{COMPETING}{number % teams}", rng.uniform(1, 3), **options)
+
+    async def unrelated(self, number: int, shortage: str, interval: float) -> None:
+        """Start a task that needs nothing scarce once per interval, whatever became of the last."""
+        rng = Random(number)
+        first = time.perf_counter() + interval * number / len(self._managers)
+        for due in count(first, interval):
+            await asyncio.sleep(due - time.perf_counter())
+            options = _task_options(SHORTAGES[shortage].draw_unrelated(rng, 1, number))
+            self._spawn(self._hold(number, UNRELATED, 0.5, **options))
 
     async def hold(self, number: int, tenant: str) -> None:
         """Hold a lease and do nothing."""
@@ -141,6 +162,11 @@ class Programs:
         """Let the holders of `queue` finish `rate` tasks a second, or at 0, as many as they can."""
         self._release_interval = 1 / rate if rate else 0
         self._has_begun.set()
+
+    async def _saturate(self) -> None:
+        """Also shorten the tasks, so that neither the managers' number nor the fleet limits their rate."""
+        self._speed_up = _SATURATING_SPEED_UP
+        await self._pace(0)
 
     async def _collect(self) -> dict[str, Any]:
         record = self._record
@@ -207,7 +233,7 @@ def _task_options(task: workload.Task) -> dict[str, Any]:
     amounts: dict[str, Any] = {kind: amount // 1000 for kind, amount in resources.items()}
     amounts["memory"] = f"{resources['memory']}MiB"
     priority = types_pb2.Priority.Name(task.request.priority).removeprefix("PRIORITY_")
-    return {**amounts, "priority": priority, "wait": True}
+    return {"resources": amounts, "priority": priority, "wait": bool(task.request.wait_ms)}
 
 
 def main(connection: dict[str, Any]) -> None:
