@@ -139,8 +139,7 @@ def draw_report(report: Report, console: Console) -> None:
             report.failover_ms is not None,
         ),
         ("allocations/s", f"{report.allocations_per_s:.0f}", None),
-        ("latency p50 / p99", f"{report.steady_p50_ms:.1f} / {report.steady_p99_ms:.1f} ms", None),
-        ("  with the failover", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
+        *_latency_rows(report),
         (
             "replicas, nodes, agents",
             f"{report.replicas}, {report.nodes}, {report.agents}",
@@ -156,6 +155,17 @@ def draw_report(report: Report, console: Console) -> None:
     console.print(Panel(grid, title=title, title_align="left", expand=False))
     for violation in report.faults[:20]:
         console.print(f"[red]{escape(violation)}[/]")
+
+
+def _latency_rows(report: Report) -> list[tuple[str, str, None]]:
+    rows = [
+        ("latency p50 / p99", f"{report.steady_p50_ms:.1f} / {report.steady_p99_ms:.1f} ms", None),
+        ("  with the failover", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
+    ]
+    if report.saturated:
+        use = f"the demo used {report.cpu_utilization:.0%} of its CPU"
+        rows.append(("  on a saturated machine", use, None))
+    return rows
 
 
 def _scheduling_rows(report: Report) -> list[tuple[str, str, bool | None]]:

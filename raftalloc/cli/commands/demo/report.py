@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 RECOVERY_SECONDS: Final = 1.0
 """The time after a failover in which the calls that it delayed are still being served."""
+SATURATED: Final = 0.8
+"""The mean CPU utilization from which calls mostly wait for a core. One replica is down for part of a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,7 @@ class Report:
     or None if there was none. Throughput and latency include the failover, except for the `steady_` figures.
     `outcomes` counts `abandoned` leases, durations that `ran_out`, `late` or `unanswered` calls, and the model
     calls that were `admitted` or `throttled`. `faults` lists the failed checks, with replica and index.
+    `cpu_utilization` is the share of the usable cores that the replicas and agents took during the load.
     """
 
     acknowledged: int
@@ -81,6 +84,12 @@ class Report:
     rejected: dict[str, int] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
     over_rate_limit: int = 0
+    cpu_utilization: float = 0.0
+
+    @property
+    def saturated(self) -> bool:
+        """Whether the demo's own processes saturated the machine, which inflates the latency."""
+        return self.cpu_utilization >= SATURATED
 
     @property
     def passed(self) -> bool:
@@ -92,7 +101,7 @@ class Report:
 
     def to_dict(self) -> dict[str, JsonValue]:
         """Return the report as a JSON-serializable dictionary."""
-        return {**asdict(self), "passed": self.passed}
+        return {**asdict(self), "passed": self.passed, "saturated": self.saturated}
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +117,7 @@ class RunSummary:
     killed: str
     new_leader: str
     remaining: int
+    cpu_utilization: float
 
 
 def build_report(
@@ -148,6 +158,7 @@ def build_report(
         requests=len(latencies),
         steady_p50_ms=round(quantile(steady, 0.5), 2),
         steady_p99_ms=round(quantile(steady, 0.99), 2),
+        cpu_utilization=round(summary.cpu_utilization, 2),
         scheduling=checks.scheduling,
         outcomes=stats.counts(),
         rejected=dict(sorted(stats.rejected.items())),

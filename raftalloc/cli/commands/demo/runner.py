@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo import collect, contention, fleet, oracle, rate_limit
 from raftalloc.cli.commands.demo.agents import CALL_SECONDS, AgentPool
+from raftalloc.cli.commands.demo.cpu import CpuMeter
 from raftalloc.cli.commands.demo.notifier import GrantWatcher
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
@@ -144,16 +145,19 @@ async def _run_workload(
     cluster = state.cluster
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
+    cpu = CpuMeter()
     state.started_at = started_at = loop.time()
     log_step(f"running {plan.agents} agents for {plan.seconds:g} s")
     agents = _start_agents(plan, pool, stop, started_at)
     try:
         await _wait_until(started_at + plan.kill_after, agents)
+        cpu.sample()
         killed_at, new_leader = await _kill_leader(state, pool, log_step)
         await _wait_until(started_at + plan.restart_after, agents)
         log_step(f"restarting {state.killed}")
         cluster.start(state.killed)
         await _wait_until(started_at + plan.seconds, agents)
+        cpu_utilization = cpu.utilization(loop.time() - started_at)
     finally:
         stop.set()
         load_ended = loop.time()
@@ -173,6 +177,7 @@ async def _run_workload(
         killed=state.killed,
         new_leader=new_leader,
         remaining=remaining,
+        cpu_utilization=cpu_utilization,
     )
 
 

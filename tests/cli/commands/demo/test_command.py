@@ -40,6 +40,7 @@ SUMMARY = RunSummary(
     killed="n1",
     new_leader="n2",
     remaining=0,
+    cpu_utilization=0.5,
 )
 NO_VIOLATIONS = CheckResults(
     lost=[],
@@ -157,6 +158,15 @@ def test_rate_limit_violation_is_in_both_reports(monkeypatch, raftalloc):
     assert result.exit_code == Exit.FAILURE
     assert json.loads(result.stdout)["over_rate_limit"] == 1
     assert "1 of 80 admitted calls" in result.stderr
+
+
+@pytest.mark.parametrize(("utilization", "is_saturated"), [(0.5, False), (0.95, True)])
+def test_saturation_is_in_both_reports(monkeypatch, raftalloc, utilization, is_saturated):
+    stub_run(monkeypatch, replace(report(), cpu_utilization=utilization))
+    result = raftalloc("demo", "--json")
+    assert result.exit_code == Exit.OK
+    assert json.loads(result.stdout)["saturated"] is is_saturated
+    assert ("on a saturated machine" in result.stderr) is is_saturated
 
 
 def test_unfinished_run_keeps_its_data(tmp_path, monkeypatch, raftalloc):
