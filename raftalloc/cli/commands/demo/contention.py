@@ -40,10 +40,7 @@ async def set_up(manager: ResourceManager, slots: int) -> None:
     await manager.register_node("archive", {ARCHIVE: 1}, provider=True)
     for team, weight in TEAM_WEIGHTS.items():
         await manager.set_quota(team, {}, weight=weight)
-    # Requests of one size need no planned starts, which cost CPU with every grant.
-    await manager.set_queue(
-        backfill="greedy", preemption="lower_priority", grace="1s", min_run="2s"
-    )
+    await manager.set_queue(preemption="lower_priority", grace="1s", min_run="2s")
 
 
 def team_jobs(slots: int, seed: int) -> list[Iterator[Job]]:
