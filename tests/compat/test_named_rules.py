@@ -36,15 +36,19 @@ WITHOUT_LOG = {
     ("lenient_matching", 3),
     ("lenient_matching", 4),
     ("lenient_matching", 5),
+    ("lenient_matching", 6),
     # The leader applies this rule to a bill before it writes the log.
     ("costed_calls", 4),
     ("costed_calls", 5),
+    ("costed_calls", 6),
     # Only a log that fills the session table shows this rule.
     ("session_eviction", 4),
     ("session_eviction", 5),
+    ("session_eviction", 6),
     # No recorded log shows this rule. Directed tests cover it under versions 3 and 4.
     ("searches_first", 4),
     ("searches_first", 5),
+    ("searches_first", 6),
     # Version 3 has logs for these, but none of version 4 depends on them.
     ("short_settle", 4),
     ("booked_agent_limits", 4),
@@ -56,6 +60,14 @@ WITHOUT_LOG = {
     ("bursts_beside_reservations", 5),
     ("pending_tenants", 5),
     ("operator_headroom", 5),
+    # Likewise for version 6.
+    ("short_settle", 6),
+    ("booked_agent_limits", 6),
+    ("bursts_beside_reservations", 6),
+    ("node_id_matching", 6),
+    ("pending_tenants", 6),
+    ("operator_headroom", 6),
+    ("model_rates", 6),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [
