@@ -1,0 +1,208 @@
+"""Users' programs give the same results as in the two latest releases, apart from `DIFFERENCES`.
+
+The runs on those releases are heavy tests, so the campaign makes them. Each prints the differences that it confirms.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from raftalloc import SyncResourceManager, __version__
+from raftalloc.config import load_config
+from tests.marks import WITHOUT_NUMBA, heavy_after_first, skip_or_fail
+from tools.support import releases
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+WORKING_TREE = "working tree"
+HELD_THEN_RELEASED = [1, 0]
+FORMS = {
+    "acquire_block": HELD_THEN_RELEASED,
+    "acquire_handle": HELD_THEN_RELEASED,
+    "acquire_request": HELD_THEN_RELEASED,
+    "acquire_nested": "Rejected",
+    "acquire_async_block": HELD_THEN_RELEASED,
+    "acquire_until_close": HELD_THEN_RELEASED,
+    "acquire_cancel_on_loss": "AllocationLost",
+    "acquire_on_notice": True,
+    "requires_function": HELD_THEN_RELEASED,
+    "requires_coroutine": HELD_THEN_RELEASED,
+    "requires_context_manager": HELD_THEN_RELEASED,
+    "requires_async_context_manager": HELD_THEN_RELEASED,
+    "requires_iterator": HELD_THEN_RELEASED,
+    "requires_two_iterators": [["1", "1"]],
+    "requires_stream": HELD_THEN_RELEASED,
+    "requires_file": 0,
+    "requires_bare_futures": [True, True],
+    "requires_tasks": "in turn",
+    "requires_cloudpickle": [4, 9],
+    "requires_joblib": [0, 1, 4, 9],
+}
+HEAVY_FORMS = {
+    "requires_long_future": "in turn",
+    "requires_future_without_wait": "Rejected",
+    "requires_dask": [0, 1, 4, 9],
+}
+ALLOCATORS = {
+    "endpoints": "cluster",
+    "cluster file": "cluster",
+    "settings of the cluster": "cluster",
+    "other settings": "embedded",
+    "data_dir": "embedded",
+    "environment": "cluster",
+    "started here": "cluster",
+    "started in a parent": "cluster",
+    "started elsewhere": "cluster",
+    "saved connection": "cluster",
+    "no cluster": "embedded",
+    "blank embedded data": "cluster",
+    "used embedded data": "embedded",
+}
+
+_KEPT_HOLD = (
+    "a result that only its caller could end did not give way, which broke programs of 0.4.0"
+)
+_NOT_FOUND = "a manager without arguments did not look for the cluster of `up`"
+_TOOK_GRANT = "a second call took the grant of running work"
+_NOT_PICKLED = "a decorated function could not be pickled"
+DIFFERENCES = {
+    "0.5.0": {
+        "requires_two_iterators": ("Rejected", _KEPT_HOLD),
+        "requires_bare_futures": ("Rejected", _KEPT_HOLD),
+        "requires_tasks": ("together", "the second task ran without a grant"),
+        "started here": ("embedded", _NOT_FOUND),
+        "started in a parent": ("embedded", _NOT_FOUND),
+        "started elsewhere": ("embedded", _NOT_FOUND),
+        "blank embedded data": ("embedded", _NOT_FOUND),
+    },
+    "0.6.0": {
+        "requires_tasks": ("together", _TOOK_GRANT),
+        "requires_long_future": ("together", _TOOK_GRANT),
+        "requires_future_without_wait": ("together", _TOOK_GRANT),
+        "requires_cloudpickle": ("TypeError", _NOT_PICKLED),
+        "requires_joblib": ("PicklingError", _NOT_PICKLED),
+        "requires_dask": ("TokenizationError", _NOT_PICKLED),
+        "blank embedded data": ("embedded", "any embedded data hid the cluster"),
+    },
+}
+"""By release and program, the result in that release and its reason."""
+
+
+@dataclass(frozen=True)
+class User:
+    """Runs one version's commands and programs in a directory."""
+
+    version: str
+    source: Path
+    home: Path
+    directory: Path
+    endpoints: str = ""
+
+    def python(self, *arguments):
+        environment = {
+            **os.environ,
+            "PYTHONPATH": f"{self.source}{os.pathsep}{WITHOUT_NUMBA}",
+            "XDG_CONFIG_HOME": str(self.home),
+            "RAFTALLOC_ENDPOINTS": self.endpoints,
+        }
+        self.directory.mkdir(exist_ok=True)
+        return subprocess.check_output(
+            [sys.executable, *arguments], cwd=self.directory, env=environment, text=True
+        )
+
+    def command(self, line):
+        return self.python("-m", "raftalloc.cli.main", *line.split())
+
+    def run(self, *names):
+        return json.loads(self.python(str(Path(__file__).with_name("programs.py")), *names))
+
+    def allocator(self, **arguments):
+        return self.run(f"allocator={json.dumps(arguments, default=str)}")[0]
+
+
+@pytest.fixture(
+    scope="module", params=heavy_after_first([WORKING_TREE, *list(releases.RELEASES)[-2:]])
+)
+def owner(request, tmp_path_factory):
+    """A user who has started a cluster in the current directory."""
+    version = request.param
+    if version != WORKING_TREE and not releases.has_commit(releases.RELEASES[version]):
+        skip_or_fail(f"the repository lacks release {version}")
+    source = releases.ROOT if version == WORKING_TREE else releases.shared_source(version)
+    user = User(
+        version, source, tmp_path_factory.mktemp("home"), tmp_path_factory.mktemp("project")
+    )
+    (user.directory / "settings.yaml").write_text("queue: {backfill_depth: 2}")
+    try:
+        user.command("up --detach --any-ports -n 1 --config settings.yaml")
+        with SyncResourceManager(config_path=user.directory / "local/group.toml") as manager:
+            manager.register_node("box", {"cpu": 1}, attributes={"hostname": os.uname().nodename})
+        yield user
+    finally:
+        user.command("down")
+
+
+@pytest.fixture
+def config(owner):
+    return load_config(owner.directory / "local/group.toml")
+
+
+@pytest.fixture
+def compare(owner, capsys):
+    def check(results, expected):
+        known = DIFFERENCES.get(owner.version, {})
+        differences = {name: known[name] for name in expected if name in known}
+        assert results == expected | {name: result for name, (result, _) in differences.items()}
+        with capsys.disabled():
+            for name, (result, reason) in differences.items():
+                print(
+                    f"\n{name}: {result} in {owner.version}, now {expected[name]}; {reason}", end=""
+                )
+
+    return check
+
+
+@pytest.mark.parametrize("forms", heavy_after_first([FORMS, HEAVY_FORMS]), ids=["quick", "long"])
+def test_forms_of_acquire_and_requires(owner, config, compare, forms):
+    version, *results = replace(owner, endpoints=",".join(config.endpoints())).run(
+        "version", *forms
+    )
+    assert version == (__version__ if owner.version == WORKING_TREE else owner.version)
+    compare(dict(zip(forms, results, strict=True)), forms)
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(400)
+def test_ways_to_find_the_allocator(owner, config, compare, tmp_path):
+    def elsewhere(name, **changes):
+        return replace(owner, directory=tmp_path / name, **changes)
+
+    (tmp_path / "other.yaml").write_text("nodes: {box: {cpu: 1}}")
+    invited = elsewhere("invited", home=tmp_path / "invited-home")
+    owner.command(f"invite ana --role agent --output {tmp_path}/ana.invite")
+    invited.command(f"connect {tmp_path}/ana.invite")
+    elsewhere("used", home=tmp_path / "new-home").run("register_provider")
+    certificates = Path(config.tls_files("client").ca).parent
+    results = {
+        "endpoints": elsewhere("endpoints").allocator(
+            endpoints=config.endpoints(), tls=certificates
+        ),
+        "cluster file": elsewhere("file").allocator(config_path=config.path),
+        "settings of the cluster": owner.allocator(config_path="settings.yaml"),
+        "other settings": owner.allocator(config_path=tmp_path / "other.yaml"),
+        "data_dir": owner.allocator(data_dir="data"),
+        "environment": replace(owner, endpoints=",".join(config.endpoints())).allocator(),
+        "started here": owner.allocator(),
+        "started in a parent": replace(owner, directory=owner.directory / "src").allocator(),
+        "started elsewhere": elsewhere("elsewhere").allocator(),
+        "saved connection": invited.allocator(),
+        "no cluster": elsewhere("blank", home=tmp_path / "new-home").allocator(),
+        "blank embedded data": elsewhere("blank").allocator(),
+        "used embedded data": elsewhere("used").allocator(),
+    }
+    compare(results, ALLOCATORS)
