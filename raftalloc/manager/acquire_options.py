@@ -29,7 +29,6 @@ from raftalloc.client.model.requests import (
 from raftalloc.core.model.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS
-from raftalloc.core.model.rules import RULES_3, RULES_4
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.values.keywords import suggest
 from raftalloc.values.quantities import Amount
@@ -124,6 +123,7 @@ async def check_pins(
         check_host_size(message, error)
     if node_id := options.get("node_id"):
         from raftalloc.agent.registration import find_node  # Slow to import.
+        from raftalloc.core.model.rules import RULES_3
 
         if await find_node(client, node_id) is None:
             raise Rejected(
@@ -140,6 +140,8 @@ async def check_pins(
 
 async def warn_of_ignored_constraints(client: Client) -> None:
     """Warn if the cluster's rules do not yet apply constraints to providers."""
+    from raftalloc.core.model.rules import RULES_4  # Slow to import.
+
     with suppress(RaftallocError):
         if (await client.admin.status()).rules_version < RULES_4:
             _log.warning(

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import audit_pb2
-from raftalloc.client.handles.audit_export import write_export
 from raftalloc.client.model.audit import AuditExport, AuditLog, AuditRecord
 from raftalloc.client.stubs.base import PAGE_SIZE
 from raftalloc.errors import InvalidRequest
@@ -98,6 +97,8 @@ class AuditMixin(UsageMixin):
         Raises:
             Rejected: `AUDIT_CHAIN_BROKEN` if the replica's stored events were altered.
         """
+        from raftalloc.client.handles.audit_export import write_export  # Slow to import.
+
         audit_filter = await self._audit_filter(since, until, principal, kinds, name)
         return await write_export(self.client.audit, Path(path), audit_filter)
 

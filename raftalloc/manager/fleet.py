@@ -10,7 +10,6 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
 )
-from raftalloc.client.handles import rebalance
 from raftalloc.client.model.drains import build_drain_request
 from raftalloc.client.model.listings import Node
 from raftalloc.client.model.names import check_name
@@ -226,6 +225,8 @@ class FleetMixin(ManagerBase):
             millionths. With `apply`, `applied` has the result of each move, and `rejected` has the
             skipped ones, whose gains `after` then excludes.
         """
+        from raftalloc.client.handles import rebalance  # Slow to import.
+
         plan = await rebalance.plan(self.client, max_moves=max_moves)
         if not apply:
             return plan

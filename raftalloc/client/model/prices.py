@@ -13,7 +13,6 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 from raftalloc.values.prices import parse_token_price
 from raftalloc.values.quantities import Amount
-from raftalloc.values.zones import parse_zone
 
 Price = ledger_pb2.Rate | analytics_pb2.TokenRate
 TokenRates = Mapping[str, Mapping[str, Amount | Mapping[str, Amount]]]
@@ -41,6 +40,8 @@ def build_price_list(
 def to_price_list(
     prices: Iterable[Price], currency: str, timezone: str | None
 ) -> analytics_pb2.PriceList:
+    from raftalloc.values.zones import parse_zone  # Slow to import.
+
     zone = check_name(timezone, field="timezone", optional=True)
     ordered = list(prices)
     return analytics_pb2.PriceList(
