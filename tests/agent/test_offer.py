@@ -65,13 +65,16 @@ def test_up_creates_no_data_while_a_program_offers_the_machine():
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_embedded_data_cannot_grant_the_machine_of_a_cluster():
+def test_embedded_data_cannot_grant_the_machine_of_a_cluster(caplog):
     track()
-    cli(f"{UP} --register")
+    assert "keep using the embedded data" in cli(f"{UP} --register").output
     with pytest.raises(ConfigError, match="raftalloc down") as raised:
         SyncResourceManager().acquire(cpu=1, agent_id="a")
     subprocess.run(shlex.split(re.search("`(mv .*?)`", str(raised.value))[1]), check=True)
     assert not track()
+    with chdir("other"):
+        assert not track()
+    assert "is changing the nodes" not in caplog.text, "the cluster already has this machine"
 
 
 @pytest.mark.slow

@@ -354,8 +354,23 @@ def _record(cluster: LocalCluster, *, is_new: bool) -> None:
         note = f"clients elsewhere will not find it, because {user_directory()} cannot be written"
     elif not _is_found_here(cluster):
         note = f"to use it, pass {cluster.config.path} as --config or config_path"
+    elif precedence := _describe_embedded_data():
+        note = f"your commands now use it, but {precedence}"
     action = "creating a new, empty cluster" if is_new else "using the existing cluster"
     output.print_line(f"{action} in {cluster.directory.absolute()}", note=note, error=True)
+
+
+def _describe_embedded_data() -> str:
+    """Describe the data that programs in the working directory prefer to a cluster, or return ""."""
+    from raftalloc.manager import embedded_data  # Slow to import.
+
+    directory = embedded_data.default_directory()
+    if not embedded_data.is_in_use(directory):
+        return ""
+    return (
+        f"Python programs here keep using the embedded data in {directory}; to make them use the cluster, "
+        f"stop them and run `{embedded_data.set_aside_command(directory)}`"
+    )
 
 
 def _is_found_here(cluster: LocalCluster) -> bool:
