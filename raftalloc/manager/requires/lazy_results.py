@@ -42,12 +42,17 @@ def extend_hold(result: Any, hold: Hold) -> Any:
 
     Pass the result straight from the call, because a variable would count as a worker's reference.
     """
-    if isinstance(result, FUTURE_TYPES):
-        unshared = object()  # The count for a single variable depends on the Python version.
-        is_shared = sys.getrefcount(result) > sys.getrefcount(unshared)
-        if not result.done():
-            hold_until_done(result, hold, is_shared=is_shared)
-        return result
+    if not isinstance(result, FUTURE_TYPES):
+        return _wrap_if_lazy(result, hold)
+    # The count for one variable depends on the Python version, and on whether a closure captures it.
+    unshared = object()
+    is_shared = sys.getrefcount(result) > sys.getrefcount(unshared)
+    if not result.done():
+        hold_until_done(result, hold, is_shared=is_shared)
+    return result
+
+
+def _wrap_if_lazy(result: Any, hold: Hold) -> Any:
     wrappers = tuple(wrapper for protocol, wrapper in _WRAPPERS if isinstance(result, protocol))
     if not wrappers or _is_data(result):
         return result
