@@ -28,7 +28,8 @@ async def start_reporting(cluster: LocalCluster) -> None:
         async with cluster.client(timeout=_CALL_S) as client:
             await reporter.report(client)
     # The cards may be registered later. At boot, it is the driver that may come later.
-    if reporter.node_id or await asyncio.to_thread(has_gpus):
+    is_registered = bool(reporter.node_id)
+    if is_registered or await asyncio.to_thread(has_gpus):
         cluster.start_card_reporter()
 
 
