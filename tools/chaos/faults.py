@@ -21,7 +21,8 @@
 
 `partition` stands for all three partitions. No call may fail during `certificates`. Faults that are
 listed with `upgrade` hit the mixed cluster. `stall` stands for pause-all, starve, hung-disk and
-slow-disk, which must end no lease that is being renewed.
+slow-disk, which must end no lease that is being renewed. During slow-disk, a generous rate limit
+must admit every call.
 """
 
 from __future__ import annotations

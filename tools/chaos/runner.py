@@ -18,7 +18,9 @@ from tools.chaos.cluster import ChaosCluster
 from tools.chaos.faults import FAULTS, Injector, own_disks
 from tools.chaos.history import History
 from tools.chaos.leases import LeaseWitness
+from tools.chaos.limiter import expect_admissions
 from tools.chaos.log_copy import LogCopy
+from tools.chaos.plan import SLOW_DISK
 from tools.chaos.probe import until_written
 from tools.chaos.report import Report, Round, Violation
 from tools.chaos.soak import Soak
@@ -131,13 +133,22 @@ class _Run:
             is_over = self._soak is not None and left <= calm
             await self._supervised(asyncio.sleep(left if is_over else calm))
             if not is_over:
-                is_stall = FAULTS[name].is_stall
-                async with self._leases.watching() if is_stall else contextlib.nullcontext():
-                    self._record(await self._round(name))
+                await self._witnessed_round(name)
                 await self._enable_features()
             report.seconds = time.monotonic() - began
             if is_over:
                 return
+
+    async def _witnessed_round(self, name: str) -> None:
+        """Run a round, with the checks that are particular to its fault."""
+        workload = self._workload
+        async with contextlib.AsyncExitStack() as stack:
+            if FAULTS[name].is_stall:
+                await stack.enter_async_context(self._leases.watching())
+            if name == SLOW_DISK and workload.has_features:
+                admissions = expect_admissions(self._calls, workload.admin, workload.fleet)
+                await stack.enter_async_context(admissions)
+            self._record(await self._round(name))
 
     async def _round(self, name: str) -> Round:
         """Inject one fault, from a healthy cluster to a healthy cluster."""

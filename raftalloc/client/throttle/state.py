@@ -44,10 +44,12 @@ from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, ReplicaFa
 from raftalloc.values.rates import COUNT_MAX
 
 TOKEN_REQUEST_TIMEOUT_S: Final = 1.0
-"""The time after which a token request without a reply counts as an outage. A later grant cannot be spent."""
+"""The time after which a token request without a reply counts as an outage."""
 TOKEN_REQUEST_DEADLINE_S: Final = 5.0
 """The time after which a driver gives up. A late place in line still counts, and repeating the token request
 sooner would keep an overloaded leader from ever catching up."""
+LATE_GRANT_SHARE: Final = 0.5
+"""The share of a hold's lifetime within which its grant must arrive. The rest allows for clock error."""
 RENEW_INTERVAL_S: Final = 4.0
 USAGE_DELAY_S: Final = 1.5
 """The longest time for which a settlement waits for the next token request."""
@@ -360,14 +362,15 @@ class LimiterState:
         self._fallback.renew(response.fallback, self._sent_at + response.fallback_ms / 1000, now)
 
         granted = costs.from_proto(response.granted)
-        expires_at = self._sent_at + response.spend_ms / 1000
-        if any(granted) and now >= expires_at:
+        if any(granted) and now - self._sent_at >= LATE_GRANT_SHARE * response.hold_ms / 1000:
             self.on_error(Unavailable("the grant expired before it arrived"), now)
             return
         sent = self._end_request()
         self._outage = None
         if any(granted):
-            self._hold.add_grant(granted, expires_at)
+            # A late grant serves only the calls that are waiting now. Stock could outlast a pause.
+            expires_at = self._sent_at + response.spend_ms / 1000
+            self._hold.add_grant(granted, max(expires_at, math.nextafter(now, math.inf)))
         if response.HasField("throttled"):
             self._refusal = self._read_refusal(response, sent, now)
         self._update_halts(now)

@@ -106,9 +106,9 @@ def test_dead_clients_hold_is_charged_in_full():
         assert cluster.available() == [available]
 
 
-def test_late_grants_admit_nothing():
+def test_grant_that_arrives_after_half_of_its_hold_admits_nothing():
     client = Cluster(requests="10/s").client()
-    client.reply_delay = 1.5
+    client.reply_delay = 5.1
     assert isinstance(client.acquire().result, Unavailable)
 
 
@@ -311,7 +311,13 @@ def test_429_pauses_the_fallback_rate():
 FAULTS = st.tuples(
     st.integers(0, 2),
     st.sampled_from(
-        [("connected", False), ("loses_replies", True), ("reply_delay", 0.9), ("reply_delay", 12)]
+        [
+            ("connected", False),
+            ("loses_replies", True),
+            ("reply_delay", 0.9),
+            ("reply_delay", 4.9),
+            ("reply_delay", 12),
+        ]
     ),
     st.sampled_from([0.3, 2, 12]),
 )

@@ -30,8 +30,8 @@ def test_clock_jump_is_excused_only_while_earlier_grants_are_spendable():
     oracle = RateOracle(0)
     oracle.on_entry(0, now=0)
     oracle.on_entry(3_600_000, now=0.5)
-    oracle.on_admitted(BURSTS["tokens"], now=0.9)
-    assert_admits_exactly(oracle, BURSTS["tokens"], now=1.1)
+    oracle.on_admitted(BURSTS["tokens"], now=4.9)
+    assert_admits_exactly(oracle, BURSTS["tokens"], now=5.1)
 
 
 def test_fallback_share_is_withheld_and_refills_without_entries():

@@ -174,7 +174,7 @@ class RateClient:
             return
         self._outstanding = request
         self._world.count("draw")
-        # A stalled client notices its timeout late, and may see an expired grant first.
+        # A stalled client notices its timeout late, and may see a late grant first.
         timeout = TOKEN_REQUEST_TIMEOUT_S * self._rng.choice((1, 2))
         self._after(timeout, lambda: self._receive(request, Unavailable("no reply")))
         self._transmit(lambda: self._deliver(request))

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from raftalloc.core.model.throttle import HOLD_MS, SPEND_MS
+from raftalloc.client.throttle.state import LATE_GRANT_SHARE
+from raftalloc.core.model.throttle import HOLD_MS
 from tools.simulation.oracles.violation import Violation
 
 # A slow refill keeps the buckets nearly empty, where a few extra tokens break the bound.
@@ -70,6 +71,6 @@ class RateOracle:
 
     def _has_clock_jumped(self, now: float) -> bool:
         """Whether a hold may have expired while still spendable, which the bound excludes."""
-        while self._recent and self._recent[0][0] < now - SPEND_MS / 1000:
+        while self._recent and self._recent[0][0] < now - LATE_GRANT_SHARE * HOLD_MS / 1000:
             self._recent.popleft()
         return bool(self._recent) and self._cluster_ms - self._recent[0][1] >= HOLD_MS
