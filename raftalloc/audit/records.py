@@ -12,6 +12,7 @@ import numpy as np
 from raftalloc.api.audit_record import AuditRecord as AuditRecord
 from raftalloc.audit import catalog
 from raftalloc.audit.catalog import CREATES, DELETES, DENIAL_CODES, TREATMENTS
+from raftalloc.audit.prices import describe_price_change
 from raftalloc.audit.summaries import describe, describe_change, shorten
 from raftalloc.audit.values import IMPLIED_CHANGES, Value, redact, to_value
 from raftalloc.core.codec import entries
@@ -19,6 +20,7 @@ from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, previous_values
 from raftalloc.core.model.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
 from raftalloc.core.model.commands import Origin
+from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.events import Refused, Renewed
 
 if TYPE_CHECKING:
@@ -274,7 +276,10 @@ def _change(event: Event, before: Event | None, actor: str) -> tuple[str, str, s
         previous = to_value(before)
     elif type(event) in IMPLIED_CHANGES:
         value, previous = IMPLIED_CHANGES[type(event)](value)
-    summary = _summarize(value, previous, hidden)
+    if isinstance(event, PricesSet) and isinstance(before, PricesSet):
+        summary = describe_price_change(event, before)
+    else:
+        summary = _summarize(value, previous, hidden)
     if isinstance(event, CallRecorded):
         summary = redact(summary)
         value["detail"] = redact(event.detail)

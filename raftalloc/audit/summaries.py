@@ -22,7 +22,7 @@ _OMITTED: Final = frozenset(
 )  # fmt: skip
 """Fields that are shown only as part of a difference. The record's value has them all."""
 _PLAIN: Final = re.compile(r"[\w./:@+-]+")
-_UNSET: Final = "(unset)"
+UNSET: Final = "(unset)"
 
 
 def describe(value: Value, hidden: Collection[str] = ()) -> str:
@@ -49,7 +49,7 @@ def describe_change(value: Value, previous: Value, hidden: Collection[str] = ())
             if one.get(path) == ZERO_MS and text.endswith("Z"):
                 del one[path]
     parts = [
-        f"{path}: {before.get(path, _UNSET)} -> {after.get(path, _UNSET)}"
+        f"{path}: {before.get(path, UNSET)} -> {after.get(path, UNSET)}"
         for path in {**before, **after}
         if before.get(path) != after.get(path)
     ]
@@ -66,24 +66,24 @@ def _flatten(value: Value, prefix: str = "", record: Value | None = None) -> dic
     """Map the dotted path of each leaf to its text. `record` has the fields that `value` leaves out."""
     leaves: dict[str, str] = {}
     for key, item in value.items():
-        path = prefix + _text(key)
+        path = prefix + quote(key)
         if isinstance(item, dict) and has_entry_units(key, item):
             for name, number in item.items():
                 label, text = display_entry(key, name, number)
-                leaves[f"{path}.{_text(label)}"] = text
+                leaves[f"{path}.{quote(label)}"] = text
         elif isinstance(item, dict):
             leaves |= _flatten(item, f"{path}.")
         elif isinstance(item, list) and all(isinstance(each, dict) for each in item):
             for position, each in enumerate(item):
                 leaves |= _flatten(each, f"{path}[{position}].")
         elif shown := display_field(key, item, record or value):
-            leaves[prefix + _text(shown[0])] = shown[1]
+            leaves[prefix + quote(shown[0])] = shown[1]
         else:
-            leaves[path] = _text(item)
+            leaves[path] = quote(item)
     return leaves
 
 
-def _text(item: Any) -> str:
+def quote(item: Any) -> str:
     """Quote text that could pass for more than one field."""
     if type(item) is int or (type(item) is str and _PLAIN.fullmatch(item)):
         return str(item)

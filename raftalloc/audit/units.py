@@ -33,6 +33,11 @@ def _scaled(number: int, decimals: int = 3) -> str:
     return f"{Decimal(number).scaleb(-decimals).normalize():f}"
 
 
+def display_price(picos: int) -> str:
+    """Format a price in currency units."""
+    return _scaled(picos, 12)
+
+
 def _percent(thousandths: int) -> str:
     return f"{_scaled(thousandths, 1)}%"
 
@@ -62,7 +67,7 @@ _FIELD_FORMATS: Final[dict[str, Callable[[int], str]]] = {
     **dict.fromkeys(("weight", "past_weight"), _scaled),
     **dict.fromkeys(("thousandths", "warnings"), _percent),
     **dict.fromkeys(("cpu_threshold", "memory_threshold"), "{}%".format),
-    "picos": lambda picos: _scaled(picos, 12),
+    "picos": display_price,
     "burst_priority": lambda priority: PRIORITY_NAMES.get(priority, str(priority)).upper(),
     "schedule": _time_or_duration,
 }

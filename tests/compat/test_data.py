@@ -79,8 +79,14 @@ REWORDED = {
     "period_ms=60000 ": "period=1m ",
     "period_ms=1000 ": "period=1s ",
     "devices.0=500": "devices.0=0.5",
+    'prices[0].kind: (unset) -> cpu, prices[0].node_class: (unset) -> "", prices[0].price': "cpu",
+    'prices[1].kind: (unset) -> gpu, prices[1].node_class: (unset) -> "", prices[1].price': "gpu",
+    "token_prices[0].provider: (unset) -> billed, token_prices[0].dimension: (unset) -> ": "billed:",
+    "token_prices[1].provider: (unset) -> billed, token_prices[1].dimension: (unset) -> ": "billed:",
+    ", token_prices[0].price": "",
+    ", token_prices[1].price": "",
 }
-"""The parts of released audit summaries that were in stored units, with today's wording."""
+"""The parts of released audit summaries that had stored units or list positions, with today's wording."""
 
 
 def reword(record):
