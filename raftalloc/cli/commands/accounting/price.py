@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from decimal import Decimal
 from itertools import compress
 from pathlib import Path
@@ -17,15 +18,17 @@ from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import (
+    FROM,
     Price,
     build_price_list,
     merge_prices,
     parse_token_rates,
     price_key,
+    to_price_list,
 )
 from raftalloc.client.model.usage import parse_rates
 from raftalloc.client.rpc.status import is_unknown_field
-from raftalloc.client.stubs.prices import edit_prices
+from raftalloc.client.stubs.prices import edit_prices, rewrite_prices
 from raftalloc.core.model.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.calendars import format_utc
 from raftalloc.core.model.costs import LIST, LIST_CURRENCIES
@@ -100,15 +103,60 @@ def set_prices(
     effective_ms = _parse_effective(effective)
     for price in added:
         price.effective_ms = price.effective_ms or effective_ms
-    changed = connection.call(
-        lambda client: edit_prices(
-            client.analytics,
-            lambda stored: merge_prices(stored, added),
-            currency,
-            timezone or listed.timezone,
+    before = analytics_pb2.PriceList()
+
+    def rewrite(stored: analytics_pb2.PriceList) -> analytics_pb2.PriceList:
+        before.CopyFrom(stored)
+        return to_price_list(
+            merge_prices(_all_prices(stored), added),
+            stored.currency if currency is None else currency,
+            timezone or listed.timezone or stored.timezone,
         )
-    )
+
+    changed = connection.call(lambda client: rewrite_prices(client.analytics, rewrite))
     _show(connection, changed, _ALL_TIME if added and not effective_ms else "", only=added)
+    _warn_about_currency(before.currency, changed.currency)
+    _warn_about_deleted_dates(_all_prices(before), _all_prices(changed))
+
+
+def _warn_about_currency(before: str, after: str) -> None:
+    if before and before.casefold() != after.casefold():
+        output.print_line(
+            f"warning: no price, budget or past bill is converted from {before}; reports and "
+            "exports show the new currency for closed months too",
+            note=f"to undo, run `raftalloc price set --currency {shlex.quote(before)}`",
+            error=True,
+        )
+
+
+def _warn_about_deleted_dates(before: list[Price], after: list[Price]) -> None:
+    kept = {(price_key(each), each.effective_ms) for each in after}
+    keys = {price_key(each) for each in before if (price_key(each), each.effective_ms) not in kept}
+    if not keys:
+        return
+    output.print_line(
+        "warning: a price without a date deleted the dated prices of its name. To restore the "
+        "earlier prices, run these commands, and then repeat yours with --effective DATE:",
+        error=True,
+    )
+    # An undated price goes first, or it would delete the others again.
+    for price in sorted(before, key=lambda each: each.effective_ms):
+        if price_key(price) in keys:
+            output.print_line(f"  {_command_to_set(price)}", error=True)
+
+
+def _command_to_set(price: Price) -> str:
+    words = ["set", f"{_format_name(price)}={_format_amount(price)}"]
+    if isinstance(price, analytics_pb2.TokenRate):
+        if price.dimension == LIST:
+            words = ["import", price.provider, "--provider", price.source]
+        elif price.source:
+            words[-1] += FROM + price.source
+        if price.model:
+            words += ["--model", price.model]
+    if price.effective_ms:
+        words += ["--effective", _format_date(price)]
+    return shlex.join(["raftalloc", "price", *words])
 
 
 @app.command("import")
@@ -250,8 +298,8 @@ def _show(
     ]
     rows = [
         (
-            ":".join(filter(None, (each.kind, each.node_class))),
-            _format(each.micros_per_hour * 10**6 + each.picos_per_hour, 12),
+            _format_name(each),
+            _format_amount(each),
             f"{display_unit(each.kind)} x h",
             "",
             _format_date(each),
@@ -260,8 +308,8 @@ def _show(
         for each in prices.rates
     ] + [
         (
-            f"{each.provider}:{each.dimension}",
-            "" if each.dimension == LIST else _format(each.micros_per_million, 6),
+            _format_name(each),
+            _format_amount(each),
             "call" if each.dimension == LIST else "million",
             each.model,
             _format_date(each),
@@ -286,6 +334,22 @@ def _show(
             output.print_line(f"Billing time zone: {prices.timezone}.")
 
     connection.show(prices, print_text)
+
+
+def _all_prices(prices: analytics_pb2.PriceList) -> list[Price]:
+    return [*prices.rates, *prices.token_rates]
+
+
+def _format_name(price: Price) -> str:
+    if isinstance(price, analytics_pb2.TokenRate):
+        return f"{price.provider}:{price.dimension}"
+    return ":".join(filter(None, (price.kind, price.node_class)))
+
+
+def _format_amount(price: Price) -> str:
+    if isinstance(price, analytics_pb2.TokenRate):
+        return "" if price.dimension == LIST else _format(price.micros_per_million, 6)
+    return _format(price.micros_per_hour * 10**6 + price.picos_per_hour, 12)
 
 
 def _format_date(price: Price) -> str:
