@@ -175,6 +175,11 @@ class RateLimit:
         )
 
 
+def covers_everyone(limit: throttle_pb2.RateLimit) -> bool:
+    """Check whether a limit applies to all callers of its provider."""
+    return not limit.agent_id and limit.quota in ("", "root")
+
+
 def pattern_warnings(limit: throttle_pb2.RateLimit) -> list[str]:
     """Warn if a limit's agent looks like a pattern, which would match no real agent."""
     if not any(sign in limit.agent_id for sign in "*?"):

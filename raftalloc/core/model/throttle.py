@@ -6,6 +6,7 @@ its provider's name and a scope, which says which callers it covers.
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -346,3 +347,15 @@ ThrottleCommand = (
     | SettlePermit
     | DropClaims
 )
+
+
+def suggest_shared_limit(name: str) -> str:
+    """Return the remedy for callers that none of a provider's limits covers."""
+    command = f"raftalloc limit set {shlex.quote(name)} requests=100000/min"
+    return f"to admit every team, run `{command}`"
+
+
+def describe_allow_list(name: str) -> str:
+    """Warn about a provider whose limits cover only some callers."""
+    problem = f"{name} refuses every team that none of its limits covers, even one with a budget"
+    return f"{problem}; {suggest_shared_limit(name)}"

@@ -15,6 +15,7 @@ from raftalloc.client.model.rate_limits import (
     DIMENSIONS,
     build_set_rate_limit_request,
     check_count,
+    covers_everyone,
     pattern_warnings,
 )
 from raftalloc.config import Config
@@ -23,7 +24,7 @@ from raftalloc.config.source import Section
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.quantities import base_kind, unit_scale
-from raftalloc.core.model.throttle import AdaptivePolicy, BreakerPolicy
+from raftalloc.core.model.throttle import AdaptivePolicy, BreakerPolicy, describe_allow_list
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.throttle_requests import api_limit_names, parse_set_limit
 from raftalloc.server.setup.handler import (
@@ -86,6 +87,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                     result.pop(name, None)
         for provider in context.result["providers"].values():
             context.notes += _describe_excess(provider.request, result)
+        closed = _allow_lists(result) - _allow_lists(current)
+        context.notes += map(describe_allow_list, sorted(closed))
         return result
 
     def may_prune(self, entry: Entry[RateLimit], context: Context, /) -> bool:
@@ -113,6 +116,12 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                 name=request.name, quota=request.quota, agent_id=request.agent_id
             )
         )
+
+
+def _allow_lists(entries: Entries[RateLimit]) -> set[str]:
+    """Return the providers whose limits cover only some callers."""
+    limits = [entry.request for entry in entries.values()]
+    return {each.name for each in limits} - {each.name for each in limits if covers_everyone(each)}
 
 
 def _describe_excess(provider: RegisterNodeRequest, limits: Entries[RateLimit]) -> Iterator[str]:

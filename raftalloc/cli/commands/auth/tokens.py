@@ -12,6 +12,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.cli.arguments import parse_duration
 from raftalloc.cli.commands.auth.calls import Principal, change, fetch
+from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets
 from raftalloc.cli.commands.quota.options import parse_budget_words
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.handles.access import issue_token
@@ -83,6 +84,7 @@ def _set_up_team(connection: Connection, name: str, budgets: dict[str, list[str]
         request = pb.BindRequest(binding=pb.Binding(principal=name, role="agent", quota=name))
         connection.call(lambda client: client.access.bind(request))
     output.print_line(f"quota {name}: {_describe_change(quota, known)}", error=True)
+    warn_about_budgets(connection, name, known, quota.allowance)
     if bindings is None:
         output.print_line(
             f"warning: the priority ceiling of {name} could not be read, and is now the default",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftalloc.cli import output
+from raftalloc.cli.commands.quota.budget_changes import warning_about_budgets
 from raftalloc.cli.commands.quota.main import apply_quota_file, diff_quota_file
 from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.client.stubs.quotas import fetch_defaults
@@ -85,7 +86,8 @@ def apply(
     if not everything:
         return apply_quota_file(connection, file, yes=yes)
     plan = compare(connection, load_config(file, {}, embedded=True), prune=prune)
-    write(connection, plan, confirm=not yes and sys.stdin.isatty())
+    with warning_about_budgets(connection):
+        write(connection, plan, confirm=not yes and sys.stdin.isatty())
     return _summarize(connection, plan, file, "made")
 
 

@@ -17,9 +17,11 @@ from raftalloc.client.model.rate_limits import (
     build_set_rate_limit_request,
     check_count,
     check_limit_key,
+    covers_everyone,
     pattern_warnings,
 )
-from raftalloc.errors import InvalidRequest
+from raftalloc.core.model.throttle import describe_allow_list, suggest_shared_limit
+from raftalloc.errors import InvalidRequest, RaftallocError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -120,6 +122,8 @@ def set_limit(
     connection.show(response, lambda: tables.print_limit(response.status))
     for warning in pattern_warnings(request.limit):
         output.print_line(f"warning: {warning}", error=True)
+    if not covers_everyone(request.limit):
+        _warn_if_teams_are_refused(connection, name)
 
 
 @app.command("list")
@@ -220,6 +224,21 @@ def delete_limit(
     response = connection.call(lambda client: client.throttle.delete_limit(request))
     message = f"deleted the limit on {name} for {tables.format_scope(quota, agent)}"
     connection.show(response, lambda: output.print_line(message, note=f"index {response.index}"))
+    _warn_if_teams_are_refused(connection, name)
+
+
+def _warn_if_teams_are_refused(connection: Connection, name: str) -> None:
+    request = throttle_pb2.ListLimitsRequest(name=name)
+    try:
+        listed = connection.call(lambda client: client.throttle.list_limits(request))
+    except RaftallocError:  # The change has been made, so the command must not fail.
+        return
+    limits = [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
+    if not limits:
+        problem = f"{name} now refuses every team without a budget"
+        output.print_line(f"warning: {problem}; {suggest_shared_limit(name)}", error=True)
+    elif not any(map(covers_everyone, limits)):
+        output.print_line(f"warning: {describe_allow_list(name)}", error=True)
 
 
 def _split_pairs(words: Sequence[str], field: str, example: str) -> Iterator[tuple[str, str]]:

@@ -10,6 +10,7 @@ import typer
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
+from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets, warning_about_budgets
 from raftalloc.cli.commands.quota.file import build_request, check_references, pin_versions
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
@@ -129,6 +130,7 @@ def set_quota(
         return _print_quota_diff(connection, quota, before)
     response = connection.call(lambda client: quotas.apply_definition(client.quotas, quota))
     _print_change(connection, response, settings)
+    warn_about_budgets(connection, name, before, response.quota.allowance)
     rows = _diff_quota(quota, before)
     if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
         note = "`raftalloc quota update` keeps what it does not name"
@@ -166,6 +168,7 @@ def update_quota(
         return _print_quota_diff(connection, quota, before)
     response = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
     _print_change(connection, response, settings)
+    warn_about_budgets(connection, name, before, response.quota.allowance)
     return _print_dropped_periods(connection, before, response.quota)
 
 
@@ -273,7 +276,8 @@ def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
     if not yes:
         output.console(error=True).print(_diff_table(rows))
         typer.confirm("Apply these changes?", err=True, abort=True)
-    response = connection.call(lambda client: client.quotas.apply_quotas(request))
+    with warning_about_budgets(connection):
+        response = connection.call(lambda client: client.quotas.apply_quotas(request))
     return connection.show(
         response,
         lambda: output.print_line(

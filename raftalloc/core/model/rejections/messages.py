@@ -18,6 +18,7 @@ from raftalloc.core.model.rejections.codes import (
     RENEWS_AT,
     TERMS,
     UNKNOWN_ALLOCATION,
+    UNKNOWN_RATE_LIMIT,
     UNSATISFIABLE,
     WRONG_SCOPE,
 )
@@ -45,6 +46,7 @@ from raftalloc.core.model.rejections.specs import (
     reservations,
     throttle,
 )
+from raftalloc.core.model.throttle import suggest_shared_limit
 
 SPECS: Final = (
     *placement.SPECS,
@@ -131,6 +133,10 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
         if reserved.name:
             return f'draw from it with reservation="{reserved.name}" (`--reservation`)'
         return f"draw from it with reservation_id={reserved.reservation_id} (`--reservation`)"
+    if rejection.code == UNKNOWN_RATE_LIMIT and rejection.field == "caller.name":
+        return (
+            f"check the name with `raftalloc limit list`; {suggest_shared_limit(rejection.subject)}"
+        )
     if rejection.lost_nodes:
         return (
             "release them, or have an operator run `raftalloc allocation terminate` or "

@@ -105,6 +105,7 @@ def test_explain_reports_the_reason_and_delay(fake_cluster, raftalloc):
 
 def test_delete_and_resume_name_their_target(fake_cluster, raftalloc):
     fake_cluster.respond("DeleteLimit", pb.DeleteLimitResponse())
+    fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[status()]))
     fake_cluster.respond("ResumeProvider", pb.ResumeProviderResponse())
     assert raftalloc("limit", "delete", "openai", "--quota", "team").exit_code == 0
     assert raftalloc("limit", "resume", "openai").exit_code == 0
@@ -155,6 +156,7 @@ def test_set_sends_concurrency_and_shows_slots_and_stopped_callers(fake_cluster,
         limit=limit, provider=status().provider, in_flight=3, stopped=[stop], stopped_count=2
     )
     fake_cluster.respond("SetLimit", pb.SetLimitResponse(status=shown))
+    fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[status()]))
     text = raftalloc(
         "limit", "set", "vllm", "concurrency=4", "--quota", "red", "--own-account"
     ).stdout

@@ -25,7 +25,13 @@ SPECS: Final = (
         meaning="The rate limit does not exist, or none applies to the caller.",
         message="rate limit {subject} does not exist",
         remedy="check the name with `raftalloc limit list`, or create it with `raftalloc limit set`",
-        variants=(Variant("caller.name", "no rate limit named {subject} applies to this caller"),),
+        variants=(
+            Variant(
+                "caller.name",
+                "no limit or budget covers this team's calls to {subject} "
+                "(a budget is enough only while {subject} has no limits)",
+            ),
+        ),
     ),
     RejectionSpec(
         code=COST_EXCEEDS_BURST,
