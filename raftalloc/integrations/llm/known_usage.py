@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.integrations.llm.payload import as_list, as_object
+
 if TYPE_CHECKING:
     from raftalloc.integrations.llm.outline import Shape
     from raftalloc.integrations.llm.payload import JsonObject
@@ -59,6 +61,7 @@ _USAGE: Final[Shape] = {
         total_input_tokens total_cached_tokens total_tool_use_tokens total_output_tokens
         total_thought_tokens initial_input_tokens grounding_tool_count input_tokens_by_modality
         cached_tokens_by_modality tool_use_tokens_by_modality output_tokens_by_modality
+        raw_prompt_token model_invocation_token_counts non_grounding_model_invocation_token_counts
     """),  # Gemini's Interactions API
     "iterations": {**_TOTALS, "output_tokens_details": _OUTPUT},
     "server_tool_use": _fields("web_search_requests web_fetch_requests tool_search_requests"),
@@ -89,6 +92,10 @@ def has_unknown_usage(document: JsonObject) -> bool:
     for field, key in ("x_groq", "usage"), ("meta", "billed_units"):
         if isinstance(wrapper := document.get(field), dict):
             pending.append((wrapper.get(key), _USAGE))
+    usage = as_object(document.get("usage"))
+    if not usage.get("total_output_tokens"):  # Gemini can leave the output out of its totals.
+        invocations = map(as_object, as_list(usage.get("model_invocation_token_counts")))
+        pending += [(each.get("candidates_tokens_details"), {}) for each in invocations]
     while pending:
         value, shape = pending.pop()
         if isinstance(value, dict):

@@ -34,14 +34,26 @@ _BILLING_CODES: Final = (
     "billing_error",
 )
 _PROJECT_BILLING_CODE: Final = "project_spend_limit_exceeded"
-# Anthropic sends these as ordinary HTTP 400 errors, so only the message identifies them.
-_BILLING_MESSAGES: Final = ("You have reached your specified", "Your credit balance is too low")
-_WORKSPACE_BILLING_MESSAGE: Final = "You have reached your specified workspace"
-_RATE_LIMIT_CODES: Final = ("rate_limit_exceeded", "rate_limit_error", "slow_down")
-_FAILURE_CODES: Final = (
-    "api_error", "overloaded_error", "server_error", "server_is_overloaded", "timeout_error",
-    "InternalServerError",
-)  # fmt: skip
+# Anthropic sends these as an ordinary 400 and Google as a 429, so only the message identifies them.
+_BILLING_MESSAGES: Final = (
+    "You have reached your specified",
+    "Your credit balance is too low",
+    "Your prepayment credits are depleted",
+    "Your billing account has exceeded its monthly spending cap",
+)
+_PROJECT_BILLING_MESSAGES: Final = (
+    "You have reached your specified workspace",
+    "Your project has exceeded its monthly spending cap",
+)
+_EVENT_CODES: Final = {
+    429: ("rate_limit_exceeded", "rate_limit_error", "slow_down", "quota_exceeded"),
+    500: (
+        "api_error", "overloaded_error", "server_error", "server_is_overloaded", "timeout_error",
+        "InternalServerError",
+    ),
+    503: ("service_unavailable",),
+    504: ("gateway_timeout",),
+}  # fmt: skip
 # Alibaba Model Studio reports its per-minute limit with OpenAI's code for exhausted credit.
 _ALIBABA_THROTTLE: Final = re.compile(r"^Allocated quota exceeded|aliyun|alibabacloud|#token-limit")
 # OpenRouter's 402 when the credit covers a smaller call.
@@ -109,7 +121,7 @@ def classify(
     is_too_large = status == 429 and _TOO_LARGE.search(f"{message} {as_text(codes[0])}")
     if is_too_large or (status == 402 and _SMALLER_CALL_FITS.search(message)):
         return Feedback(CallOutcome.UNKNOWN, is_permanent=True)
-    if _PROJECT_BILLING_CODE in codes or message.startswith(_WORKSPACE_BILLING_MESSAGE):
+    if _PROJECT_BILLING_CODE in codes or message.startswith(_PROJECT_BILLING_MESSAGES):
         return Feedback(
             CallOutcome.BILLING_ERROR,
             _PROJECT_BILLING_CODE,
@@ -120,7 +132,7 @@ def classify(
     code = next((each for each in _BILLING_CODES if each in codes), "")
     if code == "insufficient_quota" and _is_temporary_quota(message, headers):
         status = 429
-    elif code or status == 402 or (status == 400 and message.startswith(_BILLING_MESSAGES)):
+    elif code or status == 402 or (status in (400, 429) and message.startswith(_BILLING_MESSAGES)):
         return Feedback(CallOutcome.BILLING_ERROR, code or "billing_error", is_permanent=True)
     if status == 429:
         if _names_model(error, model):
@@ -170,10 +182,9 @@ def _status_of_event(codes: tuple[object, ...]) -> int:
     for code in codes:
         if isinstance(code, int | str) and re.fullmatch("[45][0-9][0-9]", str(code)):
             return int(code)
-        if code in _RATE_LIMIT_CODES:
-            return 429
-        if code in _FAILURE_CODES:
-            return 500
+        for status, names in _EVENT_CODES.items():
+            if code in names:
+                return status
     return 400
 
 

@@ -17,6 +17,7 @@ from raftalloc.api.v1.throttle_pb2 import CallPricing
 from raftalloc.integrations.llm import call, transport
 from raftalloc.integrations.llm.framing import BUFFER_BYTES_MAX
 from raftalloc.integrations.llm.meter import Meter
+from raftalloc.integrations.llm.outcomes import classify
 from raftalloc.integrations.llm.outline import Outliner
 from tests.integrations.llm.support import words
 from tools.support.mock_provider.replies import stream_reply
@@ -555,3 +556,30 @@ def test_a_gateway_named_after_its_provider_counts_like_it(attempt, upstream, pa
     ended.call.on_chunk(json.dumps({"usage": USAGE}).encode())
     ended.call.on_chunk(b"")
     assert ended.permit.settle.call_args.kwargs["tokens"] == counted
+
+
+@pytest.mark.parametrize(("output", "mark"), [(70, "exact"), (0, "estimate")])
+def test_geminis_invocation_counts_matter_only_if_the_totals_lack_output(attempt, output, mark):
+    invocations = [{"candidates_tokens_details": [{"modality": "text", "tokens": 80}]}]
+    usage = {
+        "total_input_tokens": 50,
+        "total_output_tokens": output,
+        "raw_prompt_token": 300,
+        "model_invocation_token_counts": invocations,
+        "non_grounding_model_invocation_token_counts": invocations,
+    }
+    interaction = attempt("google", "/v1beta/interactions", model="gemini-2.5-flash")
+    assert interaction.json({"status": "completed", "usage": usage})[1] == mark
+
+
+@pytest.mark.parametrize(
+    ("code", "status"),
+    [("quota_exceeded", 429), ("service_unavailable", 503), ("gateway_timeout", 504)],
+)
+def test_geminis_error_event_counts_like_its_http_status(attempt, code, status):
+    interaction = attempt("google", "/v1beta/interactions", model="gemini-2.5-flash")
+    interaction.call.on_headers(200, {"content-type": "text/event-stream"})
+    event = {"event_type": "error", "error": {"code": code}}
+    interaction.call.on_chunk(b"".join(stream_reply([event]).chunks))
+    expected = classify(status, {}, {}, "gemini-2.5-flash", limits_per_model=True)
+    assert interaction.call.feedback == expected

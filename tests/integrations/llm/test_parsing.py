@@ -330,3 +330,14 @@ def test_retry_after_formats():
 )
 def test_malformed_retry_after_is_ignored(value):
     assert parse_retry_after({"retry-after": value, "retry-after-ms": value}) is None
+
+
+@pytest.mark.parametrize(
+    ("message", "code"),
+    [
+        ("Your project has exceeded its monthly spending cap.", "project_spend_limit_exceeded"),
+        ("Your prepayment credits are depleted.", "billing_error"),
+    ],
+)
+def test_googles_billing_errors_count_like_those_with_a_code(message, code):
+    assert classify(429, {"code": 429, "message": message}, {}) == classify(429, {"code": code}, {})
