@@ -147,7 +147,7 @@ class RateLimited(Rejected):
     """A rate limiter did not admit the call, but may admit it later.
 
     The `code` is `RATE_LIMITED` if the timeout passed, `CIRCUIT_OPEN` if the provider is failing,
-    or `PROVIDER_BLOCKED` after a billing error.
+    or `PROVIDER_BLOCKED` after a billing error. The `field` is the dimension that is short, if any.
 
     Attributes:
         retry_after: Estimated seconds until a retry can succeed, or 0 if unknown.

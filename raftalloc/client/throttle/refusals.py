@@ -19,6 +19,7 @@ BUDGET_REFUSALS: Final = ("BUDGET_EXCEEDED", "UNPRICED_MODEL")
 RECHECK_S: Final = 1.0
 """The longest time for which a refusal is trusted, since refunds and new limits can end it."""
 
+_WORTH_WAITING_S: Final = 60
 _FAIL_FAST: Final = {
     "BREAKER_OPEN": ("CIRCUIT_OPEN", "retry later, or use another provider"),
     "BILLING": (
@@ -73,15 +74,28 @@ class TokenRefusal:
 
     def to_error(self, now: float) -> RateLimited:
         delay = 0.0 if self.retry_at == math.inf else max(self.retry_at - now, 0.0)
-        if not self.fails_fast:
-            return rate_limited(self.throttled.message, delay)
-        code, remedy = _FAIL_FAST[self.throttled.reason]
-        return RateLimited(code, self.throttled.message, remedy=remedy, retry_after=delay)
+        message = self.throttled.message
+        if self.fails_fast:
+            code, remedy = _FAIL_FAST[self.throttled.reason]
+            return RateLimited(code, _with_delay(message, delay), remedy=remedy, retry_after=delay)
+        error = rate_limited(message, delay)
+        error.field = self.throttled.dimension
+        return error
 
 
 def rate_limited(message: str, retry_after: float = 0.0) -> RateLimited:
     remedy = "retry later, or use a longer timeout"
+    if retry_after > _WORTH_WAITING_S:
+        remedy = "see the limits with `raftalloc limit list`"
+    elif retry_after:
+        remedy = "to wait instead, use a longer timeout"
+    message = _with_delay(message, retry_after)
     return RateLimited("RATE_LIMITED", message, remedy=remedy, retry_after=retry_after)
+
+
+def _with_delay(message: str, seconds: float) -> str:
+    """Add a known delay. Gemini CLI ignores HTTP headers, and looks for exactly these words."""
+    return f"{message}. Please retry in {math.ceil(seconds)}s" if seconds else message
 
 
 def cost_exceeds_burst(name: str, max_cost: Cost, cost: Cost) -> Rejected:

@@ -209,3 +209,8 @@ class QuotaBurst:
     until_ms: int = 0
     spent: bool = False
     full_ms: int = 0
+
+
+def qualify_workflow(workflow_id: str, tenant: str) -> str:
+    """Return the name under which a quota above a tenant tracks one of its workflows."""
+    return f"{workflow_id or NO_WORKFLOW} (tenant {tenant})"

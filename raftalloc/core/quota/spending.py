@@ -23,7 +23,7 @@ from raftalloc.core.model.billing import (
 from raftalloc.core.model.periods import COST, TOKENS, budget_unit
 from raftalloc.core.model.pricing import SCALED_PER_PICO, price_class
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_WORKFLOW, SECOND_MS
+from raftalloc.core.model.quota_spec import SECOND_MS, qualify_workflow
 from raftalloc.core.model.throttle import REQUESTS
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account
@@ -52,11 +52,6 @@ def has_tallies(state: State, quota: int) -> bool:
     return quota in budgets.workflows or any(
         each.budget.kind == COST for each in budgets.by_row.get(quota, ())
     )
-
-
-def qualify_workflow(workflow_id: str, tenant: str) -> str:
-    """Return the name under which a quota above a tenant tracks one of its workflows."""
-    return f"{workflow_id or NO_WORKFLOW} (tenant {tenant})"
 
 
 def tenant_accounts(

@@ -15,12 +15,13 @@ from raftalloc import CallOutcome, TokenUsage
 from raftalloc.client.throttle.usage import UsageRange
 from raftalloc.integrations.llm.billable import NANOS_PER_DOLLAR, Counts, Details
 from raftalloc.integrations.llm.counting import Charge, Counting
-from raftalloc.integrations.llm.dialects import usage_in_headers
+from raftalloc.integrations.llm.dialects import tier_in_headers, usage_in_headers
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
 from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remaining
 from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.prompt_cache import LONG_TTL_S
 from raftalloc.integrations.llm.reader import ResponseReader
+from raftalloc.integrations.llm.usage import find_tier
 from raftalloc.runtime.system import SystemClock
 from raftalloc.values.rates import COUNT_MAX
 
@@ -180,6 +181,7 @@ class Exchange(ABC):
             self._reader = ResponseReader(
                 headers.get("content-type", ""), usage_in_headers(headers)
             )
+            self._reader.reported.details.tier = find_tier(tier_in_headers(headers))
         else:
             self._reader = ResponseReader()
 

@@ -87,6 +87,14 @@ def usage_in_headers(headers: Mapping[str, str]) -> JsonObject:
     return {"output_tokens": 0, **usage} if "input_tokens" in usage else {}
 
 
+def tier_in_headers(headers: Mapping[str, str]) -> JsonObject:
+    """Return the tier that served a call to Bedrock's InvokeModel. Converse has it in the body."""
+    return {
+        "speed": headers.get("x-amzn-bedrock-performanceconfig-latency"),
+        "service_tier": headers.get("x-amzn-bedrock-service-tier"),
+    }
+
+
 def usage_in_metrics(event: JsonObject) -> JsonObject:
     """Return the same counts from the last event of a Bedrock model's own stream."""
     metrics = as_object(event.get(INVOCATION_METRICS))

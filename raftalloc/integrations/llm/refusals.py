@@ -72,7 +72,8 @@ class Refusal(NamedTuple):
     def to_response(self, error_format: ErrorFormat) -> ErrorResponse:
         """Build the response. Other formats add to OpenAI's, since a provider may serve both APIs."""
         headers = {} if self.is_temporary else dict(NO_RETRY)
-        if self.is_temporary or self.retry_after:
+        # google-genai ignores `NO_RETRY`, and would sleep through any delay.
+        if self.is_temporary or (self.retry_after and error_format is not ErrorFormat.GOOGLE):
             headers["retry-after"] = str(max(math.ceil(self.retry_after), 1))
         error = {"type": "raftalloc_error", "code": self.code, "message": self.message}
         body = {"type": "error", "error": error}
@@ -117,7 +118,7 @@ def unpriced_tool(limit: str, tool: str) -> Rejected:
 
 
 def explain_rejection(error: Rejected, quote: Quote, limit: str) -> Rejected:
-    """Give a budget's rejection the remedy that suits an LLM call."""
+    """Give a rejection the remedy that suits an LLM call."""
     plan = quote.plan
     if error.code == "UNPRICED_MODEL" and plan.hides_cost:
         return unmetered_call(limit, plan.model)
@@ -137,6 +138,11 @@ def explain_rejection(error: Rejected, quote: Quote, limit: str) -> Rejected:
             f"{name}={value} is held in full, so lower it to {fitting} or less, or {error.remedy}"
         )
         return _with_remedy(error, remedy)
+    if isinstance(error, RateLimited) and error.field in ("tokens", "output_tokens"):
+        name, value = plan.limit
+        if value and plan.counting.reserves_output:
+            remedy = f"{name}={value} counts in full, so lower it or raise the rate limit"
+            return _with_remedy(error, remedy)
     return error
 
 

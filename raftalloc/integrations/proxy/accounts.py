@@ -11,8 +11,6 @@ import copy
 import math
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
-from raftalloc.client.model.budgets import BudgetStatus
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.credit import OutagePolicy
@@ -20,6 +18,7 @@ from raftalloc.client.throttle.registry import Identity, LimiterRegistry
 from raftalloc.core.model.access import ALLOCATE
 from raftalloc.core.model.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
+from raftalloc.integrations.proxy.balance import read_balance
 from raftalloc.integrations.proxy.errors import overloaded
 from raftalloc.integrations.proxy.headers import AGENT, PRIORITY, QUOTA, WORKFLOW
 from raftalloc.runtime.system import SystemClock
@@ -102,7 +101,7 @@ class Account:
         return self.is_verified and (is_recent or self._limiters.has_unreported_bills)
 
     async def balance(self, headers: Mapping[str, str]) -> JsonObject:
-        """Describe the budgets of the caller's quota and workflow. Raises `RaftallocError`."""
+        """Describe the budgets that cover the caller. Raises `RaftallocError`."""
         quota = (
             check_name(headers.get(QUOTA, ""), field=QUOTA, optional=True) or self._bound_quota()
         )
@@ -111,16 +110,13 @@ class Account:
                 QUOTA, "is required, because the token has no scope", "name a quota"
             )
         await self._limiters.flush()
-        request = GetQuotaUsageRequest(agent_type=quota)
-        usage = (await self._client.quotas.get_quota_usage(request)).quota
-        workflow = headers.get(WORKFLOW) or NO_WORKFLOW
-        own = [each for each in usage.workflow_budgets if each.workflow == workflow]
+        workflow = check_name(headers.get(WORKFLOW) or NO_WORKFLOW, field=WORKFLOW)
         expires_at = to_datetime(self._expires_ms)
         return {
             "principal": self.principal,
             "quota": quota,
             "token_expires_at": expires_at and expires_at.isoformat(),
-            "budgets": [_describe(BudgetStatus.of(each)) for each in (*usage.budgets, *own)],
+            **await read_balance(self._client, quota, workflow, self._ceilings),
         }
 
     def refresh(self) -> None:
@@ -194,19 +190,6 @@ class Account:
         self._expires_ms = identity.token_expires_ms
         self._verified_at = self._now()
         self._error = None
-
-
-def _describe(budget: BudgetStatus) -> JsonObject:
-    return {
-        "kind": budget.kind,
-        "budget": budget.budget,
-        "workflow": budget.workflow or None,
-        "amount": budget.amount,
-        "spent": budget.spent,
-        "held": budget.committed,
-        "left": budget.left,
-        "renews_at": budget.renews_at and budget.renews_at.isoformat(),
-    }
 
 
 class Accounts:

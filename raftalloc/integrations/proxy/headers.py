@@ -30,7 +30,11 @@ _HOP_BY_HOP: Final = {
 _SENT_TO_LLM: Final = (
     "anthropic-beta", "anthropic-version", "content-type", "http-referer", "openai-beta", "accept",
     "traceparent", "tracestate", "user-agent", "x-client-request-id", "x-stainless-", "x-title",
-    "api-revision",
+    "anthropic-user-profile-id", "api-revision", "x-goog-api-client", "x-server-timeout",
+    "x-vertex-ai-llm-request-type", "x-vertex-ai-llm-shared-request-type",
+    "x-amzn-bedrock-accept", "x-amzn-bedrock-guardrailidentifier", "x-amzn-bedrock-guardrailversion",
+    "x-amzn-bedrock-performanceconfig-latency", "x-amzn-bedrock-request-metadata",
+    "x-amzn-bedrock-service-tier", "x-amzn-bedrock-trace",
 )  # fmt: skip
 _NOT_SENT: Final = {
     *_HOP_BY_HOP, *_KEY_HEADERS, *_OWN, "accept-encoding", "content-length", "cookie", "expect",

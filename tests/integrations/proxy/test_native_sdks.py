@@ -1,12 +1,14 @@
-"""boto3 and google-genai, set up as the guide says, through the proxy to the mock provider."""
+"""The providers' SDKs, set up as the guide says, through the proxy to the mock provider."""
 
 import base64
 import contextlib
+import importlib
 import json
 import os
 import struct
 import zlib
 from pathlib import Path
+from urllib.parse import unquote
 
 import boto3
 import botocore.config
@@ -19,7 +21,7 @@ from raftalloc.errors import Overloaded, RateLimited
 from raftalloc.integrations.llm import rate_limited
 from raftalloc.integrations.proxy.accounts import Account
 from raftalloc.security.https import HttpsCertificate
-from tests.integrations.llm.support import NO_ROOTS
+from tests.integrations.llm.support import NO_ROOTS, base_url, create
 from tools.support.certificates import Authority
 from tools.support.mock_provider.replies import Reply, json_reply, stream_reply
 
@@ -49,6 +51,8 @@ GENERATED = {
     "usageMetadata": {"promptTokenCount": 4000, "candidatesTokenCount": 900},
 }
 STALLS = [Overloaded("busy"), RateLimited("RATE_LIMITED", "no turn")]
+# The proxy sets these for its own connection, and boto3 counts its retries in the last two.
+PER_CONNECTION = {"accept-encoding", "connection", "amz-sdk-invocation-id", "amz-sdk-request"}
 
 
 def aws_frame(kind, event):
@@ -261,3 +265,97 @@ def test_a_background_interaction_is_billed_when_it_is_retrieved(
     monkeypatch.setattr(httpx.HTTPTransport, "handle_request", lambda *_: done)
     gemini.interactions.get(started.id)
     team.expect_cost(FLASH_COST)
+
+
+def changed_headers(provider, call, direct, proxied):
+    """Make a call with both clients. Check the target and body, and return the headers that differ."""
+    call(direct)
+    target, headers, body = provider.last_request
+    call(proxied)
+    proxied_target, proxied_headers, proxied_body = provider.last_request
+    assert unquote(proxied_target) == unquote(target)
+    assert proxied_body == body
+    changed = {name.lower() for name in headers if proxied_headers[name] != headers[name]}
+    return changed - PER_CONNECTION
+
+
+@pytest.mark.parametrize("operation", ["InvokeModel", "InvokeModelWithResponseStream"])
+def test_boto3_loses_only_the_header_that_chooses_the_payer(bedrock, provider, operation):
+    shape = bedrock.meta.service_model.operation_model(operation).input_shape
+    arguments = {
+        name: member.enum[0] if member.enum else "abc123" * 5
+        for name, member in shape.members.items()
+        if member.serialization.get("location") == "header"
+    }
+    assert {"guardrailIdentifier", "guardrailVersion", "trace", "serviceTier"} <= arguments.keys()
+    arguments |= {"modelId": NOVA, "contentType": "application/json", "body": "{}"}
+    sent = []
+    bedrock.meta.events.register("before-send", lambda request, **_: sent.append(request))
+    getattr(bedrock, botocore.xform_name(operation))(**arguments)["body"].close()
+    _, received, body = provider.last_request
+    direct = httpx.Headers(dict(sent[0].headers))
+    changed = {name for name in direct if received[name] != direct[name]}
+    assert changed - PER_CONNECTION == {"authorization", "x-amzn-bedrock-projectidentifier"}
+    assert "x-amzn-bedrock-projectidentifier" not in received
+    assert body == b"{}"
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "arguments", "dropped"),
+    [
+        (
+            "openai",
+            {"organization": "o", "project": "p"},
+            {},
+            {"openai-organization", "openai-project"},
+        ),
+        (
+            "anthropic",
+            {},
+            {"workspace_id": "w", "user_profile_id": "u"},
+            {"anthropic-workspace-id"},
+        ),
+    ],
+)
+def test_sdk_loses_only_the_headers_that_choose_the_payer(
+    team, provider, name, settings, arguments, dropped
+):
+    sdk = importlib.import_module(name)
+    proxied = team.client(sdk, **settings)
+    direct = proxied.with_options(base_url=base_url(sdk, provider.url), api_key=provider.key)
+    changed = changed_headers(provider, lambda each: create(each, **arguments), direct, proxied)
+    assert changed == dropped
+
+
+def test_google_genai_loses_only_the_header_that_chooses_the_payer(gemini, provider):
+    headers = {"x-goog-user-project": "other"}
+    config = {"http_options": {"headers": headers, "timeout": 90_000}}
+
+    def generate(client):
+        client.models.generate_content(**FLASH, config=config)
+
+    def interact(client):
+        provider.script = lambda: json_reply({"id": "v1_1", "status": "completed"})
+        client.interactions.create(model=FLASH["model"], input="Hi", extra_headers=headers)
+
+    with genai.Client(api_key=provider.key, http_options={"base_url": provider.url}) as direct:
+        for call in generate, interact:
+            assert changed_headers(provider, call, direct, gemini) == set(headers)
+
+
+def test_google_genai_raises_a_long_delay_instead_of_sleeping(gemini, team):
+    team.set_limit(requests="1/day")
+    gemini.models.generate_content(**FLASH)
+    with pytest.raises(Exception, match=r"Please retry in 86\d{3}s"):
+        gemini.interactions.create(model=FLASH["model"], input="Hi")
+
+
+@pytest.mark.parametrize(("tier", "estimated"), [("default", 0), ("priority", NOVA_COST)])
+def test_the_tier_of_an_invoked_model_is_billed_as_for_converse(
+    bedrock, team, provider, tier, estimated
+):
+    provider.script = lambda: json_reply(CONVERSED | {"serviceTier": {"type": tier}})
+    bedrock.converse(modelId=NOVA, messages=MESSAGES)
+    provider.script = lambda: json_reply(CONVERSED, 200, {"X-Amzn-Bedrock-Service-Tier": tier})
+    bedrock.invoke_model(modelId=NOVA, body=json.dumps({"messages": MESSAGES}))["body"].read()
+    team.expect_cost(2 * (NOVA_COST - estimated), 2 * estimated)

@@ -72,6 +72,31 @@ def test_a_key_holder_reads_its_balance(team, provider):
     assert "error" in balance(team, authorization="Bearer " + "x" * 40)
 
 
+def test_the_balance_includes_the_budgets_of_a_parent(team, manager, provider):
+    parent = f"{team.name}-department"
+    manager.set_quota(parent, {}, budgets=TOKENS, workflow_budgets={"tokens": 5000})
+    team.set_quota(parent=parent)
+    provider.script = thousand_tokens
+    team.call()
+    for headers, workflow_left in ({}, 4000), ({"x_raftalloc_workflow": "new"}, 5000):
+        shown = balance(team, **headers)
+        left = [(each["quota"], each["left"]) for each in shown["budgets"]]
+        assert left == [(parent, 9000), (parent, workflow_left)]
+        assert not shown["other_budgets_may_apply"]
+
+
+@pytest.mark.parametrize("rate", [{"tokens": "1000/day"}, {"requests": "1/day"}])
+def test_a_refusal_gives_the_delay_and_any_output_limit_that_counted(team, provider, rate):
+    team.set_limit(**rate)
+    team.serve(wait=30)
+    provider.script = thousand_tokens
+    team.call()
+    refusal = team.call()
+    assert f"Please retry in {refusal.headers['retry-after']}s" in refusal.text
+    assert ("max_tokens=200" in refusal.text) == ("tokens" in rate)
+    assert "longer timeout" not in refusal.text
+
+
 def test_spending_is_corrected_only_from_above(team, cluster, manager, provider):
     team.set_quota(budgets={"tokens": "1100/30d"})
     provider.script = thousand_tokens

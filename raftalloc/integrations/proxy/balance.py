@@ -1,0 +1,78 @@
+"""Describe every budget that can refuse a caller: those of its quota and of the quotas above."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1.quotas_pb2 import (
+    BudgetUsage,
+    GetQuotaUsageRequest,
+    ListQuotasRequest,
+    QuotaUsage,
+)
+from raftalloc.client.model.budgets import BudgetStatus
+from raftalloc.client.rpc.status import is_unknown_field
+from raftalloc.core.model.quota_spec import qualify_workflow
+from raftalloc.errors import RaftallocError
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from raftalloc.client.client import Client
+    from raftalloc.integrations.llm.payload import JsonObject
+
+
+async def read_balance(
+    client: Client, quota: str, workflow: str, scopes: Container[str]
+) -> JsonObject:
+    """Return the budgets, nearest first. `scopes` has the quotas to which the caller is bound."""
+    own = await client.quotas.get_quota_usage(GetQuotaUsageRequest(agent_type=quota))
+    visible = {quota: own.quota} | await _list_quotas(client, workflow)
+    chain = []
+    while quota in visible:
+        chain.append(quota)
+        quota = visible[quota].parent
+    tenant = next((name for name in reversed(chain) if name in scopes), "")
+    budgets: list[JsonObject] = []
+    account = workflow
+    for name in chain:
+        covering = (*visible[name].budgets, *_workflow_budgets(visible[name], account))
+        budgets += [_describe(name, workflow, BudgetStatus.of(each)) for each in covering]
+        if name == tenant:
+            account = qualify_workflow(workflow, tenant)
+    # An older server hides the quotas above a tenant, so the chain may end before the root.
+    return {"budgets": budgets, "other_budgets_may_apply": bool(quota)}
+
+
+async def _list_quotas(client: Client, workflow: str) -> dict[str, QuotaUsage]:
+    request = ListQuotasRequest(with_implicit=True, workflow_id=workflow)
+    try:
+        listed = await client.quotas.list_quotas(request)
+    except RaftallocError as error:
+        if is_unknown_field(error):
+            return {}
+        raise
+    return {each.agent_type: each for each in (*listed.quotas, *listed.ancestors)}
+
+
+def _workflow_budgets(usage: QuotaUsage, account: str) -> list[BudgetUsage]:
+    """Return a workflow's budgets, which the cluster tracks only once it has spent something."""
+    tracked = [each for each in usage.workflow_budgets if each.workflow == account]
+    return tracked or [
+        BudgetUsage(budget=each, left_unit_s=each.amount_unit_s, workflow=account)
+        for each in usage.allowance.workflow_budgets
+    ]
+
+
+def _describe(quota: str, workflow: str, budget: BudgetStatus) -> JsonObject:
+    return {
+        "quota": quota,
+        "kind": budget.kind,
+        "budget": budget.budget,
+        "workflow": workflow if budget.workflow else None,
+        "amount": budget.amount,
+        "spent": budget.spent,
+        "held": budget.committed,
+        "left": budget.left,
+        "renews_at": budget.renews_at and budget.renews_at.isoformat(),
+    }
