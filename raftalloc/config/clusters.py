@@ -74,8 +74,10 @@ class StartedCluster:
     def outage_remedy(self) -> str:
         """Return the ways to restart the cluster and to do without it, or "" if it is running."""
         restart = self.restart_remedy()
+        if not (restart and is_started(self.directory)):  # A client can outlive `down`.
+            return restart
         down = down_command(self.directory)
-        return restart and f"{restart}, or let its work end and give it up with `{down}`"
+        return f"{restart}. If you no longer need it, let its work end and run `{down}`"
 
     def restart_remedy(self) -> str:
         """Return the way to restart the cluster, or "" if it is running."""

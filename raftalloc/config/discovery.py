@@ -17,7 +17,7 @@ from raftalloc.config import clusters
 from raftalloc.config.clients import ENDPOINTS_VARIABLE, find_client_tls
 from raftalloc.config.clusters import StartedCluster
 from raftalloc.config.document import Document
-from raftalloc.config.load import load_config
+from raftalloc.config.load import load_config, load_connection
 from raftalloc.config.user import connection_path, load_saved_connection
 from raftalloc.errors import ConfigError
 
@@ -135,7 +135,9 @@ def outage_adviser(endpoints: Sequence[str]) -> Callable[[], str]:
     """Return a function that gives the current remedy for an outage at the endpoints, or ""."""
     if cluster := clusters.find_known_cluster(endpoints):
         return cluster.outage_remedy
-    return _advise_without_cluster if tuple(endpoints) == DEFAULT_CLUSTER.endpoints else lambda: ""
+    if tuple(endpoints) == DEFAULT_CLUSTER.endpoints:
+        return _advise_without_cluster
+    return lambda: _advise_after_down(endpoints)
 
 
 def included_files(path: Path) -> list[Path]:
@@ -153,8 +155,22 @@ def _advise_without_cluster() -> str:
         return ""  # The caller named these ports instead of its cluster's.
     for directory in clusters.recorded_directories():
         if os.path.exists(directory):
-            return f"restart the cluster that you stopped with `{clusters.up_command(directory)}`"
+            return _restart_advice(directory)
     return "start a cluster with `raftalloc up --detach --register`, or set --endpoint"
+
+
+def _advise_after_down(endpoints: Sequence[str]) -> str:
+    """Advise a caller that names a cluster which the user has taken down."""
+    for directory in clusters.recorded_directories():
+        with suppress(OSError, ConfigError):
+            config = load_connection(directory / clusters.GENERATED_CONFIG)
+            if config.endpoints() == tuple(endpoints) and not clusters.is_started(directory):
+                return _restart_advice(directory)
+    return ""
+
+
+def _restart_advice(directory: Path) -> str:
+    return f"restart the cluster that you stopped with `{clusters.up_command(directory)}`"
 
 
 def _find_by_file(path: str | Path) -> FoundCluster | None:

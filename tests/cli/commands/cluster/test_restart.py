@@ -132,3 +132,10 @@ def test_down_names_the_running_work_and_when_it_stops(raftalloc):
     assert "(trainer, cpu=0.01) is told to stop within 300 s" in result.stderr
     assert result.stderr.count("has no lease") == 9
     assert "and 3 more" in result.stderr
+
+
+def test_command_that_names_a_cluster_after_down_is_told_to_restart_it(raftalloc, tmp_path):
+    raftalloc(*UP, "--replicas", "1")
+    raftalloc("down")
+    result = raftalloc("node", "list", "--config", "local/group.toml", "--timeout", "0.2")
+    assert f"`raftalloc up --detach -d {tmp_path}/local`" in result.stderr
