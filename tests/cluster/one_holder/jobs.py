@@ -1,4 +1,4 @@
-"""Start the three kinds of holder and the MCP server, and find overlaps in their records."""
+"""Start the holders and the MCP server, and find overlaps in their records."""
 
 import itertools
 import json
@@ -30,7 +30,7 @@ def launch(log: Path, *words):
 
 
 class Job:
-    """A process that holds one card. Construction raises Failure if it gets none."""
+    """A process that holds a unit. Construction raises Failure if it gets none."""
 
     def __init__(self, kind: str, record: Path, wait_s: int):
         self.has_lease = kind != "spec"
@@ -103,7 +103,7 @@ class McpServer:
 
 
 def find_overlaps(records: list[Path]) -> list[tuple[str, str]]:
-    """Return the pairs of holders that used one card at the same time."""
+    """Return the pairs of holders that used one unit at the same time."""
     uses = []
     for record in records:
         rows = [line.split() for line in record.read_text().splitlines()]

@@ -1,6 +1,7 @@
-"""The processes of a sequence, on fake GPUs: `cli WORDS`, or `readme|spec RECORD WAIT`.
+"""The processes of a sequence, on fake GPUs: `cli WORDS`, or `HOLDER RECORD WAIT`.
 
-A holder appends its card and the time to RECORD for as long as its grant is valid, until its stdin closes.
+A holder appends its unit and the time to RECORD for as long as its grant is valid, until its stdin closes.
+A unit is a card, or the only database connection of one allocator.
 """
 
 import asyncio
@@ -8,12 +9,15 @@ import os
 import select
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
-from raftalloc import RaftallocError
+from raftalloc import RaftallocError, SyncResourceManager
 from raftalloc.cli import main as cli
 from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.config import discovery
+from raftalloc.errors import Forbidden
 from resource_manager import Priority, ResourceManager, ResourceRequest
 from tests.agent.fake_nvml import Card, install
 from tests.doc_examples import code_blocks
@@ -21,6 +25,9 @@ from tests.doc_examples import code_blocks
 ROOT = Path(__file__).parents[3]
 CARDS = [Card("GPU-a"), Card("GPU-b"), Card("GPU-c")]
 GRANTED = "granted\n"
+AGENT = f"etl-7d9f8b6c5-{os.getpid()}"
+FUTURES_S = (6.5, 0.2)
+"""The first outlasts the five seconds after which `requires` looks for holds that can give way."""
 
 
 def record_use(record, device, now):
@@ -71,6 +78,67 @@ async def spec(record, wait):
     await allocation.release()
 
 
+def tutorial(record, wait):
+    """Run the program of Getting Started, which registers nothing, and so fails before `up`."""
+    source, *_ = code_blocks(ROOT / "docs/getting-started.md", "python")
+    source = source.replace('cpu=0.5, memory="512Mi"', "gpu=1").replace('"1m"', str(wait))
+    source = source.replace('print("granted on", held.node_id)', "asyncio.run(use(record, held))")
+    exec(source, {"asyncio": asyncio, "use": use, "record": record})
+
+
+def register_database(manager):
+    """Register a provider as the recipes do, and return the name of its unit."""
+    with suppress(Forbidden):  # The owner has done so for an invited user.
+        manager.register_node("postgres", {"db_connections": 1}, provider=True)
+    address = manager.run(manager.client.admin.status()).address
+    return f"postgres@{address or Path.cwd()}"
+
+
+def database(record, wait):
+    with SyncResourceManager() as manager:
+        unit = register_database(manager)
+        with manager.acquire(db_connections=1, agent_id=AGENT, wait=wait) as held:
+            hold(record, unit, lambda: not held.lost)
+
+
+def database_futures(record, wait):
+    with SyncResourceManager() as manager:
+        run_futures(manager, record, wait, [register_database(manager)], db_connections=1)
+
+
+def gpu_futures(record, wait):
+    with SyncResourceManager() as manager:
+        manager.start_resource_tracking()
+        run_futures(manager, record, wait, [card.uuid for card in CARDS], gpu=len(CARDS))
+
+
+def run_futures(manager, record, wait, units, **amounts):
+    """Submit two jobs that each need all the units, and wait for both."""
+
+    def work(seconds):
+        started = time.time_ns()
+        time.sleep(seconds)
+        for number, unit in enumerate(units):
+            for now in (started, time.time_ns()):
+                record_use(Path(record).with_suffix(f".{seconds}s-{number}.uses"), unit, now)
+
+    manager.acquire(agent_id=AGENT, wait=wait, **amounts).release()  # Fail if others hold them.
+    with ThreadPoolExecutor() as pool:
+
+        @manager.requires(agent_id=AGENT, wait=True, **amounts)
+        def submit(seconds):
+            return pool.submit(work, seconds)
+
+        for future in list(map(submit, FUTURES_S)):
+            future.result()
+    hold(os.devnull, "")
+
+
+HOLDERS = {
+    each.__name__: each for each in (readme, tutorial, database, database_futures, gpu_futures)
+}
+
+
 def main():
     install(CARDS, setattr)
     match sys.argv[1:]:
@@ -80,10 +148,10 @@ def main():
             discovery.DEFAULT_CLUSTER = discovery.FoundCluster(unused, discovery.Source("default"))
             sys.argv = ["raftalloc", *words]
             cli.main()
-        case ["readme", record, wait]:
-            readme(record, int(wait) or False)
         case ["spec", record, wait]:
             asyncio.run(spec(record, int(wait)))
+        case [kind, record, wait]:
+            HOLDERS[kind](record, int(wait) or False)
 
 
 if __name__ == "__main__":

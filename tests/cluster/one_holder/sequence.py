@@ -17,18 +17,21 @@ from typer.testing import CliRunner
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.config.user import load_saved_connection
-from tests.cluster.one_holder.jobs import Failure, Job, McpServer
+from tests.cluster.one_holder.jobs import Failure, Job, McpServer, launch
 
 DIRECTORIES = ("a", "a/src", "b")
 SETTINGS = "config/resource_manager.yaml"
+JOB_WEIGHTS = {
+    "run": 3, "readme": 3, "spec": 2, "mcp": 2, "tutorial": 3, "database": 3, "database_futures": 1, "gpu_futures": 1,
+}  # fmt: skip
 STEP_WEIGHTS = {
-    "up": 3, "kill": 2, "restart": 1, "connect": 2, "end": 1, "run": 3, "readme": 4, "spec": 2, "mcp": 2,
+    "up": 3, "kill": 2, "restart": 1, "upgrade": 1, "sigterm": 2, "connect": 2, "end": 1, **JOB_WEIGHTS,
 }  # fmt: skip
 REMEDIES_MAX = 6
 """One step can meet several obstacles in turn."""
 WAIT_S = 90
 """Long enough for a lease that was abandoned during an outage to expire."""
-_NO_CAPACITY = re.compile("NO_CAPACITY|not enough gpu")
+_NO_CAPACITY = re.compile("NO_CAPACITY|not enough (gpu|db_connections)")
 
 
 class Sequence:
@@ -40,6 +43,7 @@ class Sequence:
         self._servers: dict[Path, McpServer] = {}
         self._joined: Path | None = None
         self._wait_s = 0
+        self._had_embedded_data = False
         for user, name in itertools.product(("owner", "alice"), DIRECTORIES):
             settings = root / user / name / SETTINGS
             settings.parent.mkdir(parents=True)
@@ -47,12 +51,13 @@ class Sequence:
 
     def step(self, kind: str = ""):
         kind = kind or self._random.choices(list(STEP_WEIGHTS), STEP_WEIGHTS.values())[0]
-        is_job = kind in ("run", "readme", "spec", "mcp")
+        is_job = kind in JOB_WEIGHTS
         user = "alice" if is_job and self._joined and self._random.random() < 0.5 else "owner"
         directory = self._random.choice(DIRECTORIES)
         print(f"{user} in {directory}: {kind}")
         self._wait_s = 0
         with self._as_user(user, directory):
+            self._had_embedded_data = Path("raftalloc-data").exists()
             if is_job:
                 self._until_it_works(lambda: self._start_job(kind))
             else:
@@ -90,13 +95,31 @@ class Sequence:
         for cluster in self._clusters():
             self._command(f"raftalloc up --detach -d {cluster.directory}")
 
-    def _connect(self):
+    def _ensure_cluster(self) -> LocalCluster:
         if not self._clusters():
             self._up()
-        cluster = self._clusters()[0]
+        return self._clusters()[0]
+
+    def _upgrade(self):
+        self._command(f"raftalloc up --detach --restart -d {self._ensure_cluster().directory}")
+
+    def _sigterm(self):
+        """Move a cluster to a foreground `up`, and terminate that while the jobs go on."""
+        directory = self._ensure_cluster().directory
+        self._kill()
+        log = self._root / f"{next(self._numbers)}-up.log"
+        with launch(log, "cli", "up", "--register", "-d", directory) as foreground:
+            assert "leader" in foreground.stdout.readline(), log.read_text()
+            foreground.terminate()
+            foreground.communicate()
+        assert f"`raftalloc down -d {directory}`" in log.read_text()
+
+    def _connect(self):
+        cluster = self._ensure_cluster()
         invitation = self._root / f"{next(self._numbers)}.invite"
         config = f"--config {cluster.config.path}"
         self._command(f"raftalloc quota set vision gpu=8 {config}")
+        self._command(f"raftalloc node register postgres --provider db_connections=1 {config}")
         self._command(
             f"raftalloc invite alice --role agent --scope vision {config} --output {invitation}"
         )
@@ -177,9 +200,12 @@ class Sequence:
         elif commands:
             command = self._random.choice(commands)
             if command.startswith("mv"):
+                assert self._had_embedded_data, "a failed run has hidden the cluster"
                 subprocess.run(shlex.split(command), check=True)
             else:
                 self._command(command)
+        elif "this machine is not registered" in error:
+            self._up()  # The first step of Getting Started.
         else:
             assert "with its endpoints" in error, "the failure names no remedy"
             os.environ["RAFTALLOC_ENDPOINTS"] = ",".join(load_saved_connection().endpoints)

@@ -1,4 +1,4 @@
-"""No ordinary sequence of commands and programs gives a card to two holders at once."""
+"""No ordinary sequence of commands and programs gives a card or a connection to two holders at once."""
 
 from contextlib import closing
 
@@ -12,7 +12,7 @@ from tests.cluster.one_holder.sequence import Sequence
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 STEPS = 9
-CI_SEEDS = (1, 24, 27, 41)
+CI_SEEDS = (6, 34, 38)
 SEEDS = [
     pytest.param(seed, marks=() if seed in CI_SEEDS else pytest.mark.long) for seed in range(100)
 ]
