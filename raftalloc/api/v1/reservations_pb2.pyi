@@ -173,8 +173,9 @@ class Reservation(_message.Message):
     """The log index of the booking."""
     risk_reason: _builtins.str
     """Set while it is at risk, that is, it lacks a node or provider and is being retried: NODE_LOST,
-    DRAINED, MAINTENANCE, NODE_REMOVED, NODE_CHANGED, OVERBOOKED, AWAITING_CAPACITY if it is
-    tentative, or AWAITING_NODE from its elastic pool. MAINTENANCE is also set ahead of that window.
+    DRAINED, MAINTENANCE, NODE_REMOVED, NODE_CHANGED, OVERBOOKED, AWAITING_CAPACITY or AWAITING_QUOTA
+    if it is tentative, or AWAITING_NODE from its elastic pool.
+    MAINTENANCE is also set ahead of that window.
     """
     risk_node_id: _builtins.str
     """While it is at risk, the node or provider that could no longer serve it."""

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from raftalloc.api.v1 import types_pb2
 from raftalloc.api.v1.reservations_pb2 import Reservation
 from raftalloc.cli import output
-from raftalloc.core.model.events import AWAITING_CAPACITY, AWAITING_NODE
+from raftalloc.core.model.events import AWAITING_CAPACITY, AWAITING_NODE, AWAITING_QUOTA
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -94,6 +94,8 @@ def _format_state(reservation: Reservation) -> str:
     name = output.enum_name(Reservation.State.Name(reservation.state))
     if reservation.risk_reason == AWAITING_CAPACITY:
         return f"{name}, awaiting capacity"
+    if reservation.risk_reason == AWAITING_QUOTA:
+        return f"{name}, awaiting quota"
     if reservation.risk_reason == AWAITING_NODE:
         return f"{name}, awaiting node"
     return f"{name}, at risk" if reservation.risk_reason else name

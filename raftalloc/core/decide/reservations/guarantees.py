@@ -5,11 +5,12 @@ it is at risk: it keeps its quota and its other suppliers, and is retried on a t
 capacity appears (see `evolve.reservations`). Scarce capacity goes to the highest priority, then the
 oldest. A move never takes capacity from another reservation.
 
-Three kinds of reservation are at risk:
+Four kinds of reservation are at risk:
 
 - One that lost a supplier. The ID of that supplier is empty in its event.
 - One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
 - A tentative one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
+- A tentative one whose quota such work holds (`AWAITING_QUOTA`). It has no suppliers, and cannot open.
 
 A `node_id` parameter can name any supplier.
 
@@ -23,6 +24,7 @@ freed capacity from lower priorities (see `scheduler.capacity_waits.waits`).
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -39,6 +41,7 @@ from raftalloc.core.decide.reservations.relocation import (
 )
 from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.events import (
+    AWAITING_CAPACITY,
     AWAITING_NODE,
     DRAINED,
     HOUR_MS,
@@ -55,6 +58,7 @@ from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
+from raftalloc.core.scheduler.reservations.booking.quota import fits_quota
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.table import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
@@ -107,6 +111,8 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
     if reservation.until_ms > state.now_ms:
         if brief_wait := _give_way(state, reservation):
             yield brief_wait
+        elif state.reservations.awaits_quota(reservation_id):
+            yield from _retry_quota(state, reservation)
         elif reservation_id in state.reservations.at_risk:
             yield from _move(state, reservation, _NO_SUPPLIER)
         yield from _verify_suppliers(state, reservation)
@@ -117,6 +123,16 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
     next_ms = _next_check_ms(state, reservation)
     if next_ms != reservation.check_ms:
         yield ReservationChecked(reservation_id, next_ms)
+
+
+def _retry_quota(state: State, reservation: Reservation) -> Events:
+    """Place a tentative reservation if its quota now has room, or leave it waiting only for suppliers."""
+    if not fits_quota(state, reservation):
+        return
+    has_moved = yield from _move(state, reservation, _NO_SUPPLIER)
+    if not has_moved:
+        risk = state.reservations.at_risk[reservation.event.reservation_id]
+        yield replace(risk, reason=AWAITING_CAPACITY if risk.node_id else AWAITING_NODE)
 
 
 def _verify_suppliers(state: State, reservation: Reservation) -> Events:

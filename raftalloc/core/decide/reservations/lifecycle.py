@@ -24,6 +24,7 @@ from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, R
 from raftalloc.core.model.events import (
     AWAITING_CAPACITY,
     AWAITING_NODE,
+    AWAITING_QUOTA,
     BROKEN,
     CANCELLED,
     COMPLETED,
@@ -195,6 +196,11 @@ def book(
             whole_node=is_elastic and not command.demand,
         )
         owner = command.agent_id, command.workflow_id
+        if plan.awaits_quota:
+            # The node comes last, because a reservation remembers only its latest risk.
+            for supplier in sorted(dict.fromkeys(suppliers), key=node_id.__eq__):
+                yield ReservationAtRisk(reservation_id, AWAITING_QUOTA, *owner, supplier)
+            continue
         if not all(suppliers):  # A node that does not exist yet has an empty ID.
             yield ReservationAtRisk(reservation_id, AWAITING_NODE, *owner, "")
         # For each slot, the suppliers on which work without an end is in the way.
@@ -240,6 +246,9 @@ def open_reservation(state: State, reservation: Reservation) -> Generator[Event,
         yield from guarantees.check_reservation(state, reservation)
     elif not can_open(state, reservation):
         yield from relocate_reservation(state, reservation)
+    if state.reservations.awaits_quota(reservation_id):
+        # Opening would charge the quota beyond its limit.
+        yield from end_group(state, state.reservations.group(reservation.group_id), BROKEN)
     if reservation_id in state.reservations.by_id:  # A failed relocation has ended it.
         yield ReservationOpened(reservation_id)
 

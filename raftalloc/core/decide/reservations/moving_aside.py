@@ -63,7 +63,7 @@ def _plan_with_moves(state: State, planner: Planner, start_ms: int, end_ms: int)
         if not movable:
             break
         plan = planner.assuming(_cancelled(state, movable)).at(start_ms, end_ms, may_grow=False)
-        if isinstance(plan, Rejection) or plan.occupied:
+        if isinstance(plan, Rejection) or plan.occupied or plan.awaits_quota:
             break
         suppliers = {
             state.fleet.ids[row]: None

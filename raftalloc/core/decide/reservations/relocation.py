@@ -16,6 +16,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import (
     AWAITING_CAPACITY,
+    AWAITING_QUOTA,
     ReservationMoved,
 )
 from raftalloc.core.model.quantities import Vector
@@ -203,6 +204,6 @@ def _nodes_within_group(
 
 
 def tentative_supplier(state: State, reservation: Reservation) -> str:
-    """Return the occupied supplier that a tentative reservation waits for, or an empty string."""
+    """Return the supplier that a tentative reservation waits for, or an empty string."""
     risk = state.reservations.at_risk.get(reservation.event.reservation_id)
-    return risk.node_id if risk and risk.reason == AWAITING_CAPACITY else ""
+    return risk.node_id if risk and risk.reason in (AWAITING_CAPACITY, AWAITING_QUOTA) else ""

@@ -48,6 +48,7 @@ from raftalloc.core.model.events.cluster import (
 from raftalloc.core.model.events.codes import (
     AWAITING_CAPACITY,
     AWAITING_NODE,
+    AWAITING_QUOTA,
     BROKEN,
     CANCELLED,
     COMPLETED,
@@ -133,6 +134,7 @@ from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
 __all__ = [
     "AWAITING_CAPACITY",
     "AWAITING_NODE",
+    "AWAITING_QUOTA",
     "BROKEN",
     "CANCELLED",
     "COMPLETED",

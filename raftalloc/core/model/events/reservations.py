@@ -225,7 +225,8 @@ class ReservationAtRisk:
         reservation_id: The reservation.
         reason: `NODE_LOST`, `DRAINED`, `MAINTENANCE`, `NODE_REMOVED`, `NODE_CHANGED` (its pool,
             attributes, taints or GPU models no longer match), `OVERBOOKED` (it has too little capacity),
-            `AWAITING_CAPACITY` (it is tentative, and work without an end is in its way) or
+            `AWAITING_CAPACITY` (it is tentative, and work without an end is in its way),
+            `AWAITING_QUOTA` (such work holds its quota) or
             `AWAITING_NODE` (its elastic pool will add a node before the window).
         agent_id: Owning agent.
         workflow_id: Owning workflow.

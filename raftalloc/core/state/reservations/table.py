@@ -22,6 +22,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import (
+    AWAITING_QUOTA,
     CORDONED,
     READY,
     ReservationAtRisk,
@@ -310,6 +311,24 @@ class Reservations:
             reservation.remaining = event.undrawn(reservation.remaining)
         self.groups[reservation.group_id].add(reservation)  # Drops the cached amounts.
         self._link(reservation)
+
+    def awaits_quota(self, reservation_id: int) -> bool:
+        """Return whether a tentative reservation has yet to fit its quota."""
+        risk = self.at_risk.get(reservation_id)
+        return risk is not None and risk.reason == AWAITING_QUOTA
+
+    def yielding_quota_to(self, reservation: Reservation) -> list[int]:
+        """Return the IDs of the reservations that await quota, and get it only after this one."""
+        has_quota = not self.awaits_quota(reservation.event.reservation_id)
+        awaiting = (
+            self.by_id[each] for each in work.counted(self.at_risk, 1) if self.awaits_quota(each)
+        )
+        return [
+            other.event.reservation_id
+            for other in awaiting
+            if other.group_id != reservation.group_id
+            and (has_quota or other.rank() > reservation.rank())
+        ]
 
     def put_at_risk(self, event: ReservationAtRisk) -> None:
         """Unbind a reservation from `event.node_id`, the node or provider that failed."""

@@ -19,8 +19,9 @@ from raftalloc.core.placement.reservations import agent_usage_of, charged_at
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge
-from raftalloc.core.state.quotas.tenancy import Agent
+from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
 from raftalloc.core.state.reservations.bookings import BookingColumns, join_bookings, peak_amount
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 
@@ -66,6 +67,23 @@ def check_window_quota(
     headrooms = checks.reservation_headroom(state, charge, usage_in_window, agent_booked)
     shortfall = next((room for room in headrooms if room.free < room.requested), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def fits_quota(state: State, reservation: Reservation) -> bool:
+    """Return whether an unopened reservation fits its quotas, even if no work ends early."""
+    booking = reservation.event
+    window = max(booking.start_ms, state.now_ms), reservation.until_ms
+    bookings = state.reservations.bookings
+    is_behind = np.isin(
+        bookings.columns.reservation_id, state.reservations.yielding_quota_to(reservation)
+    )
+    behind = bookings.during(*window, is_behind)
+    cancelled = behind._replace(amount=-behind.amount)
+    # The expected usage already includes its amounts.
+    parts = tuple((column, 0) for column in state.kinds.columns(booking.demand))
+    tenant = tenant_of(state, booking.principal, booking.agent_type)
+    no_rows = np.zeros(0, np.int64)
+    return check_window_quota(state, booking, tenant, parts, window, no_rows, cancelled) is None
 
 
 def _peak_booked(

@@ -7,6 +7,8 @@
 3. Nodes that its elastic pool can add.
 4. For a tentative reservation, also the capacity of work without an end, which may finish in time.
 
+A tentative reservation that starts later can count on the quota of such work too.
+
 `Planner.earliest` repeats that at the times when a window can begin to fit. Free capacity falls
 only where another reservation starts. So the times fall into *runs* whose windows reach the same
 reservations. Within a run a later start is never worse, and the run is bisected.
@@ -93,6 +95,8 @@ class Plan:
     """For each slot of a tentative plan, the fleet rows on which work without an end is in its way."""
     moves: tuple[ReservationMoved, ...] = ()
     """The reservations that must first move out of its way."""
+    awaits_quota: bool = False
+    """Whether it fits its quota only once work without an end has finished."""
 
 
 class Planner:
@@ -117,6 +121,7 @@ class Planner:
         self._demand = demand
         self.evictable = evictable
         self._owner_id = owner_id
+        self._outside_quota = evictable
         self._assumed: BookingColumns | None = None
         self._plans_ahead = PlansAhead(state, command, owner_id)
         self._plans_by_priority = {command.priority: self._plans_ahead}
@@ -148,7 +153,7 @@ class Planner:
 
     def without_preemption(self) -> Planner:
         planner = copy(self)
-        planner.evictable = self.evictable[:0]
+        planner.evictable = planner._outside_quota = self.evictable[:0]
         return planner
 
     def end_ms(self, start_ms: int) -> int:
@@ -161,6 +166,21 @@ class Planner:
 
         `may_grow` allows nodes that the elastic pool has yet to add.
         """
+        state = self._state
+        plan = self._plan_any_model(start_ms, end_ms, may_grow=may_grow)
+        if isinstance(plan, Plan) or plan.code != rejections.QUOTA_EXCEEDED:
+            return plan
+        if not (
+            state.rules.tentative_quota and self._command.tentative and start_ms > state.now_ms
+        ):
+            return plan
+        tentative = copy(self)
+        endless = expected_to_end(state, FOREVER_MS, state.now_ms)
+        tentative._outside_quota = np.union1d(self.evictable, endless)
+        plan = tentative._plan_any_model(start_ms, end_ms, may_grow=may_grow)
+        return replace(plan, awaits_quota=True) if isinstance(plan, Plan) else plan
+
+    def _plan_any_model(self, start_ms: int, end_ms: int, *, may_grow: bool) -> Plan | Rejection:
         plan = self._plan(start_ms, end_ms, may_grow=may_grow)
         if isinstance(plan, Rejection) and plan.code == rejections.QUOTA_EXCEEDED:
             # The best cards may be of a model whose quota is used up.
@@ -351,7 +371,7 @@ class Planner:
             self._tenant,
             parts,
             (start_ms, end_ms),
-            self.evictable,
+            self._outside_quota,
             self._series.during(start_ms, end_ms),
         )
         return rejection or self._plans_ahead.check_quota(parts, start_ms, end_ms)

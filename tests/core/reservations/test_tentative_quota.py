@@ -1,0 +1,94 @@
+"""A team at its limit can book a later window tentatively, which never takes it over the limit."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
+from raftalloc.core.model.events import (
+    AWAITING_QUOTA,
+    BROKEN,
+    Ended,
+    ReservationAtRisk,
+    ReservationEnded,
+    ReservationOpened,
+)
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
+from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+
+BOOKING = reserve("a", cpu=2, start_ms=HOUR, duration_ms=HOUR, tentative=True)
+LIMIT = quota("a", cpu=2)
+
+
+@pytest.fixture(
+    params=[(2, LIMIT), (8, LIMIT), (8, quota_with("a", agent_limits=(("cpu", 2),)))],
+    ids=["full node", "free node", "agent limit"],
+)
+def harness(request):
+    cpu, limit = request.param
+    return Harness(node("n", cpu=cpu), limit, allocate("a", cpu=2))
+
+
+def test_booking_becomes_firm_when_the_work_ends(harness):
+    booked = harness.submit(BOOKING).subject
+    assert harness.values(ReservationAtRisk, "reason") == [AWAITING_QUOTA]
+    harness.release(1)
+    assert not harness.state.reservations.at_risk
+    assert harness.submit_at(HOUR, allocate("a", cpu=2, reservation_id=booked)).status == GRANTED
+
+
+def test_booking_breaks_if_the_work_still_runs_at_its_start(harness):
+    harness.submit(BOOKING)
+    harness.advance_to(HOUR)
+    assert harness.values(ReservationOpened, "reservation_id") == []
+    assert harness.values(ReservationEnded, "reason") == [BROKEN]
+    assert harness.values(Ended, "reason") == []
+
+
+@pytest.mark.parametrize(
+    "change", [{"tentative": False}, {"start_ms": 0}, {"demand": (("cpu", 3),)}]
+)
+def test_firm_immediate_and_oversized_bookings_are_rejected(harness, change):
+    assert code_of(harness.submit(replace(BOOKING, **change))) == QUOTA_EXCEEDED
+
+
+def test_quota_cannot_be_booked_twice(harness):
+    harness.submit(BOOKING)
+    assert code_of(harness.submit(BOOKING)) == QUOTA_EXCEEDED
+
+
+@pytest.mark.parametrize(("rules", "duration_ms"), [(6, 0), (7, DAY)])
+def test_older_rules_and_declared_durations_still_reject(rules, duration_ms):
+    harness = Harness(
+        node("n", cpu=8), LIMIT, allocate("a", cpu=2, duration_ms=duration_ms), rules=rules
+    )
+    assert code_of(harness.submit(BOOKING)) == QUOTA_EXCEEDED
+
+
+def test_freed_quota_goes_to_the_older_booking():
+    harness = Harness(
+        node("n", cpu=8), quota("a", cpu=4), allocate("a", cpu=2), allocate("a", cpu=2)
+    )
+    older = harness.submit(BOOKING).subject
+    harness.submit(BOOKING)
+    harness.release(1)
+    harness.advance_to(HOUR)
+    assert harness.values(ReservationOpened, "reservation_id") == [older]
+
+
+def test_firm_booking_still_preempts_for_its_quota():
+    harness = Harness(
+        node("n", cpu=8),
+        SetQueue(preemption=LOWER_PRIORITY),
+        quota("a", cpu=4),
+        allocate("a", cpu=2, priority=LOW),
+        allocate("a", cpu=2, priority=HIGH),
+    )
+    firm = harness.submit(replace(BOOKING, tentative=False)).subject
+    assert harness.submit(BOOKING).rejection is None
+    for at_ms in range(HOUR - 2 * MINUTE, HOUR + 1, 10_000):
+        harness.advance_to(at_ms)
+    assert harness.values(Ended, "allocation_id") == [1]
+    assert harness.values(ReservationOpened, "reservation_id") == [firm]
