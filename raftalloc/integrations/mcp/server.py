@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from mcp.server.mcpserver import Context, MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
-from pydantic import BeforeValidator, Field, WithJsonSchema
+from pydantic import BeforeValidator, Field, ValidationError, WithJsonSchema
 
 from raftalloc import __version__
 from raftalloc.errors import RaftallocError
@@ -28,39 +28,50 @@ _INSTRUCTIONS: Final = (
 
 Resources = Annotated[
     dict[str, Any],
-    WithJsonSchema({"type": "object", "additionalProperties": {"type": ["number", "string"]}}),
+    WithJsonSchema({"type": "object", "additionalProperties": {"type": "string"}}),
     Field(
-        description='Amounts by kind, such as {"cpu": 4, "memory": "8Gi"}. cpu is in cores and memory '
-        'in GB. gpu is cards (1), a share of one ("1/3"), or memory on one ("10Gi"). status lists the kinds.'
+        description='Amounts by kind, such as {"cpu": "4", "memory": "8Gi"}. cpu is in cores and memory '
+        'in GB. gpu is cards ("1"), a share of one ("1/3"), or memory on one ("10Gi"). status lists the kinds.'
     ),
 ]
 
 
-def _parse_id(value: object) -> object:
-    """Accept digits as text, which is how some clients send numbers."""
-    return int(value) if isinstance(value, str) and value.isdecimal() else value
+def _reject_boolean(value: object) -> object:
+    """Keep `true` from counting as 1. Numbers sent as text are accepted."""
+    if isinstance(value, bool):
+        raise ValueError("must be a number")  # noqa: TRY004 - pydantic reports only ValueError
+    return value
 
 
-Id = Annotated[
-    int,
-    Field(description="The id from acquire.", strict=True),
-    BeforeValidator(_parse_id),
-    WithJsonSchema({"type": ["integer", "string"]}),
-]
+def _lowercase(value: object) -> object:
+    return value.strip().lower() if isinstance(value, str) else value
+
+
+Id = Annotated[int, Field(description="The id from acquire."), BeforeValidator(_reject_boolean)]
 WaitSeconds = Annotated[
-    float, Field(ge=0, le=3600, strict=True, description="How long this call may wait.")
+    float,
+    Field(ge=0, le=3600, description="How long this call may wait."),
+    BeforeValidator(_reject_boolean),
 ]
+Priority = Annotated[Literal["low", "medium", "high"], BeforeValidator(_lowercase)]
 
 
 class _Server(MCPServer[Any]):
     async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
-        """Reject an unknown argument, which the SDK would ignore."""
+        """Reject an unknown argument, which the SDK would ignore, and take null as omitted."""
         for tool in await self.list_tools():
             known = list(tool.input_schema.get("properties", ()))
             if tool.name == name and (unknown := arguments.keys() - known):
                 accepted = ", ".join(known) or "none"
                 raise ToolError(f"{show(min(unknown))}: unknown argument; {name} takes {accepted}")
-        return await super().call_tool(name, arguments, context)
+        given = {key: value for key, value in arguments.items() if value is not None}
+        try:
+            return await super().call_tool(name, given, context)
+        except ToolError as error:
+            if not isinstance(error.__cause__, ValidationError):
+                raise
+            problems = (f"{each['loc'][0]}: {each['msg']}" for each in error.__cause__.errors())
+            raise ToolError("; ".join(problems)) from None
 
 
 def build_server(tools: Tools) -> MCPServer[Any]:
@@ -76,7 +87,7 @@ def build_server(tools: Tools) -> MCPServer[Any]:
         context: Context[Any, Any],
         resources: Resources,
         wait_seconds: WaitSeconds = WAIT_S,
-        priority: Literal["low", "medium", "high"] = "medium",
+        priority: Priority = "medium",
         duration: Annotated[
             str, Field(description='Release automatically after this time, such as "30m".')
         ] = "",

@@ -240,5 +240,26 @@ def test_invalid_arguments_name_the_field(run, tmp_path):
                 result = await client.call_tool(name, arguments)
                 assert result.is_error
                 assert field in result.content[0].text
+                assert "pydantic" not in result.content[0].text
+
+    run(scenario())
+
+
+def test_each_argument_has_one_type_but_accepts_what_models_send(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, _):
+            for tool in (await client.list_tools()).tools:
+                for schema in tool.input_schema["properties"].values():
+                    assert isinstance(schema.get("additionalProperties", schema)["type"], str)
+            held = await call(
+                client,
+                "acquire",
+                resources={"gpu": "1", "cpu": "0.5", "memory": "0.25"},
+                wait_seconds="5",
+                priority="High",
+                duration=None,
+            )
+            assert held["state"] == "granted"
+            await call(client, "release", id=str(held["id"]))
 
     run(scenario())
