@@ -72,6 +72,11 @@ def _fields_in_args(init: _Init) -> _Init:
     return cast("_Init", construct)
 
 
+def spell_wait(remedy: str, advice: str) -> str:
+    """Put a server's advice to wait in the caller's terms. All releases word it alike."""
+    return remedy.replace("set `wait`", advice)
+
+
 class InvalidRequest(RaftallocError):
     """The request is invalid regardless of the cluster's state.
 
@@ -134,6 +139,16 @@ class Rejected(RaftallocError):
         self.field = field
         self.remedy = remedy
         self.numbers = dict(numbers or {})
+
+    if not TYPE_CHECKING:  # A visible `__getattr__` would hide misspelled attributes.
+
+        def __getattr__(self, name: str) -> list[str]:
+            """Show the remedy in tracebacks. The note is made on first use, as callers may reword it."""
+            if name != "__notes__" or not self.remedy:
+                return object.__getattribute__(self, name)
+            remedy = spell_wait(self.remedy, 'pass wait=True or wait="10m"')
+            self.__notes__ = [f"remedy: {remedy}"]
+            return self.__notes__
 
 
 class AllocationLost(Rejected):

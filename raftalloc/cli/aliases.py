@@ -18,6 +18,8 @@ _SHORTCUTS: Final = {
     **{verb: ("node", verb) for verb in ("register", "cordon", "uncordon", "drain")},
 }
 _NOUNS: Final = {"alloc": "allocation", "event": "events", "cert": "certs"}
+_LISTED: Final = ("allocation", "limit", "node", "pool", "price", "queue", "quota", "reservation")
+"""The commands whose plural alone means `list`."""
 _LIST: Final = ("list", "read")
 _VERBS: Final = {
     **dict.fromkeys(("list", "ls"), _LIST),
@@ -77,7 +79,7 @@ def _split_leading_options(words: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def _expand_command(words: list[str], commands: Collection[str]) -> list[str]:
-    """Expand `release 7`, `allocs list`, `get nodes` and `describe node/n1`."""
+    """Expand `release 7`, `nodes`, `allocs list`, `get nodes` and `describe node/n1`."""
     first, *rest = words
     if first in _SHORTCUTS:
         return [*_SHORTCUTS[first], *rest]
@@ -85,7 +87,15 @@ def _expand_command(words: list[str], commands: Collection[str]) -> list[str]:
         noun, _, name = rest[0].partition("/")
         if command := _find_noun(noun, commands):
             return [command, first, *filter(None, [name]), *rest[1:]]
-    return [_find_noun(first, commands) or first, *rest]
+    command = _find_noun(first, commands)
+    if not rest or (rest[0].startswith("-") and rest[0] not in ("--help", "-h")):
+        if first in ("list", "ls", "ps", "jobs"):
+            return ["allocation", "list", *rest]
+        if first == "providers":
+            return ["node", "list", "--providers", *rest]
+        if first.endswith("s") and command in _LISTED:
+            return [command, "list", *rest]
+    return [command or first, *rest]
 
 
 def _find_noun(word: str, commands: Collection[str]) -> str:

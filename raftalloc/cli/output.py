@@ -31,6 +31,7 @@ from raftalloc.errors import (
     Rejected,
     Unauthenticated,
     Unavailable,
+    spell_wait,
 )
 from raftalloc.values.times import format_duration as format_duration
 
@@ -106,7 +107,7 @@ def exit_code_for(error: RaftallocError) -> Exit:
 def remedy_for(error: RaftallocError) -> str:
     """Return the suggested remedy for an error, or an empty string."""
     if remedy := getattr(error, "remedy", ""):
-        return str(remedy)
+        return spell_wait(str(remedy), "add `--wait 10m`")
     return next((text for kind, text in _DEFAULT_REMEDIES if isinstance(error, kind)), "")
 
 

@@ -1,15 +1,17 @@
-"""Suggest the intended name when a node, quota, pool or trigger is not found."""
+"""Suggest the intended name of a missing node, quota, pool or trigger, or the intended command."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 from contextlib import suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2, quotas_pb2
-from raftalloc.errors import RaftallocError, Rejected
+from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, base_kind, kind_scope
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,6 +26,25 @@ _MISSING_NAME: Final = {
     "UNKNOWN_POOL": _NOT_FOUND,
     "UNKNOWN_TRIGGER": re.compile(r"waiting for trigger (.+)"),
 }
+
+
+def reject_provider_capacity(name: str, words: Sequence[str], field: str) -> None:
+    """Name `node register` if another command is given a provider's `KIND=AMOUNT`."""
+    if amounts := [word for word in words if kind_scope(word.partition("=")[0]) == PROVIDER]:
+        command = shlex.join(["raftalloc", "node", "register", name, "--provider", *amounts])
+        raise InvalidRequest(
+            field, f"{amounts[0]!r:.60} is a provider's capacity", f"run `{command}`"
+        )
+
+
+def reject_resource_limits(name: str, words: Sequence[str], field: str) -> None:
+    """Name the command that limits resources, if they are given as rates."""
+    reject_provider_capacity(name, words, field)
+    if amounts := [word for word in words if base_kind(word.partition("=")[0]) in BASE_KINDS]:
+        command = shlex.join(["raftalloc", "quota", "set", name, *amounts])
+        raise InvalidRequest(
+            field, f"{amounts[0]!r:.60} is not a rate", f"to limit a team, run `{command}`"
+        )
 
 
 async def add_name_suggestion(client: Client, error: Rejected) -> None:

@@ -2,8 +2,10 @@
 
 import pytest
 
+from raftalloc.api.v1.allocator_pb2 import AllocateResponse
 from raftalloc.cli import aliases
 from raftalloc.cli.registry import LazyCommandGroup, load
+from raftalloc.core.model.rejections import Rejection, suggest_remedy
 
 
 def expand(line):
@@ -29,6 +31,11 @@ def expand(line):
         ("node delete box", "node remove box"),
         ("quota rm batch", "quota delete batch"),
         ("get nodes", "node list"),
+        ("nodes", "node list"),
+        ("nodes --help", "node --help"),
+        ("quotas --json", "quota list --json"),
+        ("providers", "node list --providers"),
+        ("list", "allocation list"),
         ("get events", "events read"),
         ("describe node/box", "node show box"),
         ("delete reservation 3", "reservation cancel 3"),
@@ -65,3 +72,29 @@ def test_other_command_lines_are_unchanged(line):
 def test_json_after_the_separator_is_not_an_option():
     assert aliases.wants_json(["status", "-o", "json"])
     assert not aliases.wants_json(["run", "--", "tool", "--json"])
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"),
+    [
+        (
+            "limit set postgres db_connections=10",
+            "node register postgres --provider db_connections=10",
+        ),
+        (
+            "pool create postgres db_connections=10",
+            "node register postgres --provider db_connections=10",
+        ),
+        ("limit set research gpu=2", "quota set research gpu=2"),
+    ],
+)
+def test_wrong_guess_names_the_right_command(fake_cluster, raftalloc, guess, advice):
+    assert f"`raftalloc {advice}`" in raftalloc(*guess.split()).stderr
+
+
+def test_advice_to_wait_names_the_flag(fake_cluster, raftalloc):
+    remedy = suggest_remedy(Rejection("NO_CAPACITY"), may_wait=True)
+    fake_cluster.respond(
+        "Allocate", AllocateResponse(rejected={"code": "NO_CAPACITY", "remedy": remedy})
+    )
+    assert "`--wait 10m`" in raftalloc("submit", "cpu=1").stderr

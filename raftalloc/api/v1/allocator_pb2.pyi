@@ -1878,6 +1878,7 @@ class ExplainResponse(_message.Message):
     IMPOSED_END_MS_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
+    POSSIBLE_DEADLOCK_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1899,6 +1900,10 @@ class ExplainResponse(_message.Message):
     """The end that a reservation would impose on a request without a duration, or 0."""
     reservation_id: _builtins.int
     """The reservation that the request would draw from, or 0."""
+    possible_deadlock: _builtins.str
+    """For a pending request, a warning with a remedy if every holder of a kind that blocks it also
+    waits for that kind. Otherwise empty.
+    """
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
         """All blockers, not only the first."""
@@ -1977,10 +1982,11 @@ class ExplainResponse(_message.Message):
         imposed_end_ms: _builtins.int = ...,
         reservation_id: _builtins.int = ...,
         holders: _types_pb2.Holders | None = ...,
+        possible_deadlock: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

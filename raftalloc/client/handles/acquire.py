@@ -73,7 +73,7 @@ class Acquirer:
         self.submitter = Submitter(client)
         self._polls = GrantPolls(client)
         self._renewals = WaitRenewals(client)
-        self._reporter = WaitReporter()
+        self._reporter = WaitReporter(client)
 
     async def acquire(
         self,

@@ -5,18 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.handles.holders import describe_reason
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.holders import describe_reason, holds_only_here
+from raftalloc.client.handles.nesting import enclosing_tokens
 from raftalloc.client.rpc.retry import loop_time
+from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.api.v1 import allocator_pb2
+    from raftalloc.client.client import Client
 
 REPORT_DELAY_S: Final = 5.0
+_EXPLAIN_TIMEOUT_S: Final = 10.0
 REPORTS_PER_MINUTE: Final = 5
 """Bounds the log lines of a client that has thousands of pending requests."""
 WAIT_NOTE: Final[ContextVar[Callable[[], str]]] = ContextVar("raftalloc_wait_note", default=str)
@@ -28,7 +33,8 @@ _log = logging.getLogger(__name__)
 class WaitReporter:
     """Reports each long wait of one client once."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: Client) -> None:
+        self._client = client
         self._reported_at: deque[float] = deque(maxlen=REPORTS_PER_MINUTE)
 
     async def report_later(
@@ -49,3 +55,15 @@ class WaitReporter:
             REPORT_DELAY_S,
             "; ".join(filter(None, (describe_reason(queued.why), WAIT_NOTE.get()()))),
         )
+        # Only a caller that holds something can be part of a deadlock, so other waits cost no call.
+        if enclosing_tokens() or holds_only_here(request.agent_id, queued.why.holders):
+            await self._report_deadlock(queued.request_id, request.agent_id)
+
+    async def _report_deadlock(self, request_id: int, agent_id: str) -> None:
+        question = allocator_pb2.ExplainRequest(request_id=request_id, without_estimate=True)
+        with suppress(RaftallocError):
+            answer = await self._client.allocator.explain(question, timeout=_EXPLAIN_TIMEOUT_S)
+            if answer.possible_deadlock:
+                _log.warning(
+                    "request %d of agent %s: %s", request_id, agent_id, answer.possible_deadlock
+                )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,6 +19,8 @@ from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import State
 
 HOLDERS_MAX: Final = 3
+PENDING_CHECKED_MAX: Final = 10_000
+"""Bounds the search for a deadlock to the oldest pending requests."""
 _AMOUNT_MAX: Final = (1 << 63) - 1
 
 
@@ -77,6 +80,21 @@ def largest_holders(
         chosen.append(own)
     masks = (agents == agent for agent in chosen)
     return [_summarize(state, rows[mask], amounts[mask]) for mask in masks]
+
+
+def all_holders_wait(state: State, shortage: Shortage) -> bool:
+    """Return whether a kind has holders, and each has a pending request for more of it."""
+    work.spend(scan_cost(state))
+    rows, _ = _holdings(state, shortage, view=None)
+    oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
+    waiting = [
+        state.strings.find(pending.queued.agent_id)
+        for pending in work.counted(oldest, 1)
+        # The started members of an array do not wait for the others.
+        if not pending.started and shortage.kind in dict(pending.queued.demand)
+    ]
+    holders = state.allocations.table.columns["agent"][rows]
+    return bool(len(holders) and np.isin(holders, waiting).all())
 
 
 def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:

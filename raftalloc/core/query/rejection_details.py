@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.decide.reservations.lifecycle import build_planner, limit_protection
@@ -17,7 +19,10 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
 from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.placement.topology import unknown_attributes
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.reservations import compile_reserved
+from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.own_reservations import find_drawable
 from raftalloc.core.query.unready_nodes import (
@@ -26,6 +31,8 @@ from raftalloc.core.query.unready_nodes import (
     unready_for_reservation,
 )
 from raftalloc.core.quota import durations
+from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
 from raftalloc.core.state.reservations.access import may_draw
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -59,6 +66,8 @@ def add_rejection_details(
             return replace(rejection, field=rejections.TERMS, subject=unknown[0])
     if rejection.code == rejections.NO_CAPACITY and isinstance(command, Allocate):
         rejection = _with_drawable(state, command, envelope.origin, rejection)
+    if rejection.code == rejections.NO_CAPACITY and isinstance(command, Allocate | Reserve):
+        rejection = _with_capacity(state, command, envelope.origin, rejection)
     if rejection.code == rejections.NO_CAPACITY and has_unready(state):
         if isinstance(command, Allocate):
             queued = to_queued(state, command, envelope.origin)
@@ -66,6 +75,27 @@ def add_rejection_details(
         if isinstance(command, Reserve):
             return replace(rejection, unready=unready_for_reservation(state, command))
     return rejection
+
+
+def _with_capacity(
+    state: State, command: Allocate | Reserve, origin: Origin, rejection: Rejection
+) -> Rejection:
+    """Add the total of the short kind on the suppliers that the command may use."""
+    if f"free.{rejection.subject}" not in dict(rejection.numbers):
+        return rejection
+    demand = (
+        compile_request(state, to_queued(state, command, origin))
+        if isinstance(command, Allocate)
+        else compile_reserved(state, command, command.demand)
+    )
+    column = state.kinds.column(rejection.subject)
+    if not isinstance(demand, Demand) or demand.roles or column < 0:
+        return rejection
+    if column in dict(demand.provider_parts):
+        rows = np.array(ready_providers(state, demand, column), np.int64)
+    else:
+        rows = np.flatnonzero(eligible_nodes(state, demand))
+    return replace(rejection, capacity=exact_sum(state.fleet.matrix.capacity[:, column].take(rows)))
 
 
 def _with_earliest_start(

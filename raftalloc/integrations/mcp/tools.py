@@ -316,6 +316,8 @@ class Tools:
         with suppress(RaftallocError):  # It may have just left the queue.
             explanation = await ticket.manager.explain(pending.request_id)
             reasons = [each.message for each in explanation.blockers[:3]]
+            if explanation.possible_deadlock:
+                reasons.append(explanation.possible_deadlock)
             reasons.append(describe_holders(explanation.holders, own="of yours"))
             result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
         return result

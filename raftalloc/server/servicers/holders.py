@@ -18,10 +18,12 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model.access import VIEW
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.gpu_models import requested_kind
-from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED
+from raftalloc.core.query.explain import NO_DEVICE, NO_PROVIDER
 from raftalloc.core.query.holders import (
     HOLDERS_MAX,
     Shortage,
+    all_holders_wait,
     find_shortage,
     largest_holders,
     scan_cost,
@@ -47,6 +49,7 @@ RECENT_MS: Final = 1_000
 RESULTS_MAX: Final = 1_024
 BATCH_ROWS_MAX: Final = 256
 """Rows of one batch that get holders, which bounds the size of its reply."""
+_SHORTAGE_CODES: Final = (NO_CAPACITY, NO_DEVICE, NO_PROVIDER, QUOTA_EXCEEDED)
 
 
 class _Result(NamedTuple):
@@ -142,15 +145,24 @@ class HolderFinder:
 def add_to_explanation(
     state: State, explanation: ExplainResponse, requester: str, view: TenantView | None
 ) -> None:
-    """Add the holders of the first kind that blocks. The explanation itself costs more than a scan."""
-    blocker = next((each for each in explanation.blockers if each.kind), None)
-    if blocker is not None:
+    """Add the holders of the first kind that blocks, and any sign of a deadlock.
+
+    The explanation itself costs more than these scans.
+    """
+    for blocker in (each for each in explanation.blockers if each.kind):
         shortage = Shortage(
             requested_kind(blocker.kind),
             quota=blocker.subject if blocker.code == QUOTA_EXCEEDED else "",
             agent_id=requester if blocker.rule == "agent" else "",
         )
-        explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
+        if not explanation.HasField("holders"):
+            explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
+        if blocker.code in _SHORTAGE_CODES and all_holders_wait(state, shortage):
+            explanation.possible_deadlock = (
+                f"possible deadlock: every agent that holds this {shortage.kind} is waiting for more; "
+                "unless these are separate jobs that share an agent ID, request both parts at once"
+            )
+            return
 
 
 @lru_cache(maxsize=RESULTS_MAX)

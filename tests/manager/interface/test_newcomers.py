@@ -7,6 +7,7 @@ import pytest
 
 from raftalloc import InvalidRequest, Rejected, ResourceManager, SyncResourceManager
 from raftalloc.client.handles import long_waits
+from tests.manager.fleet import until_pending
 
 
 @pytest.fixture
@@ -118,3 +119,41 @@ def test_pickled_limiter_reconnects(cluster):
             pass
         assert limiter.try_acquire() is None
         manager.delete_rate_limit("pickled", agent_id="a")
+
+
+@pytest.mark.parametrize("limit", ["node", "quota", "provider"])
+def test_nested_requests_name_a_deadlock_once_all_holders_wait(
+    run, embedded, monkeypatch, caplog, limit
+):
+    kind = "db_connections" if limit == "provider" else "cpu"
+
+    async def scenario():
+        async with embedded() as manager:
+            await manager.register_node(
+                "n", {kind: 8 if limit == "quota" else 3}, provider=limit == "provider"
+            )
+            if limit == "quota":
+                await manager.set_quota("research", {kind: 3})
+                await manager.acquire({kind: 1}, agent_id="bystander")
+
+            def acquire(number):
+                return manager.acquire({kind: 1}, agent_id=f"research_{number}", wait=True)
+
+            async with acquire(1), acquire(2), acquire(2):
+                inner = [asyncio.ensure_future(acquire(1))]
+                await until_pending(manager, "research_1")
+                (first,) = await manager.list_queue()
+                assert not (await manager.explain(first.request_id)).possible_deadlock
+                inner.append(asyncio.ensure_future(acquire(2)))
+                while "research_2: possible deadlock" not in caplog.text:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+                assert (
+                    "both parts at once"
+                    in (await manager.explain(first.request_id)).possible_deadlock
+                )
+                for task in inner:
+                    task.cancel()
+                await asyncio.wait(inner)
+
+    monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
+    run(scenario())

@@ -17,7 +17,7 @@ def test_replacement_is_granted_before_the_original_ends(run, embedded):
             held = await manager.allocate_resources(
                 ResourceRequest(agent_id="a", resources={"cpu": 3}, lease_ttl="30s")
             )
-            with pytest.raises(Rejected, match="free on one eligible node") as caught:
+            with pytest.raises(Rejected, match=r"not enough .* free") as caught:
                 await manager.migrate(held.id)
             assert caught.value.numbers["asked.cpu"] == 3000
             await manager.register_node("n2", {"cpu": 4})

@@ -10,6 +10,7 @@ from raftalloc.api.v1 import throttle_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.limit import tables
 from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.cli.suggestions import reject_resource_limits
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.rate_limits import (
     DIMENSIONS,
@@ -95,6 +96,7 @@ def set_limit(
     Settings that you omit return to their defaults. Replacing a limit does not
     refill it.
     """
+    reject_resource_limits(name, rates, "rates")
     by_dimension: dict[str, Any] = {}
     caps = [word for word in rates if word.startswith("concurrency=")]
     concurrency = _parse_settings(caps, "rates", "concurrency=4").get("concurrency")

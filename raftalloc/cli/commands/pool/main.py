@@ -11,7 +11,7 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.pool import tables
 from raftalloc.cli.commands.pool.options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.suggestions import closest_quota_names
+from raftalloc.cli.suggestions import closest_quota_names, reject_provider_capacity
 from raftalloc.client.handles import pools
 from raftalloc.client.model.pools import PoolChange
 from raftalloc.errors import InvalidRequest
@@ -53,6 +53,7 @@ def create(connection: Connection, name: PoolName, options: PoolOptions) -> None
     With resources or --gpu, and --max, the pool is elastic: `raftalloc autoscale`
     adds and removes nodes of that size.
     """
+    reject_provider_capacity(name, options.capacity or (), "capacity")
     change = options.to_change()
     response = connection.call(lambda client: pools.create(client, name, change))
     _show_change(connection, response, "created")

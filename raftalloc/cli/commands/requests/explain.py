@@ -130,20 +130,38 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
             f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in response.levels
         )
         output.print_line(f"shares that rank it within its priority class: {shares}")
-    if response.HasField("estimate"):
-        _print_estimate(response.estimate)
     filtered = ", ".join(f"{count} by {name}" for name, count in response.filtered.items() if count)
     nodes = f"{response.feasible_count} of {response.nodes_count} nodes are feasible"
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
-    if not (is_paused or _has_lost_its_place(response.decision)):  # Neither searches for nodes.
+    has_searched = not (is_paused or _has_lost_its_place(response.decision))
+    if has_searched and (filtered or not response.blockers):
         output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
     if not (_verdict_says_all(response) or _early_end_cause(response)):
-        print_blockers(response)
-        _print_blocker_sets(response)
+        _print_causes(response)
+    if response.possible_deadlock:
+        output.print_line(response.possible_deadlock)
     if response.changes:
         changes = ", and ".join(change.message for change in response.changes)
         suffix = _alternative_suffix(response.changes[0].alternative)
         output.print_line(f"smallest change that would let it start{suffix}: {changes}")
+    if response.HasField("estimate"):
+        _print_estimate(response.estimate)
+
+
+def _print_causes(response: allocator_pb2.ExplainResponse) -> None:
+    """Print each blocker once. Blocker sets are shown only if they add something."""
+    if len(response.blockers) == 1 and (blocker := response.blockers[0]).message:
+        suffix = _alternative_suffix(blocker.alternative)
+        output.print_line(f"cause{suffix}: {blocker.message}", note=blocker.code)
+    else:
+        print_blockers(response)
+    printed = [[(each.code, each.kind, each.alternative)] for each in response.blockers]
+    sets = (
+        [(each.code, each.kind, each.alternative) for each in found.blockers]
+        for found in response.sets
+    )
+    if any(each not in printed for each in sets):
+        _print_blocker_sets(response)
 
 
 def _print_blocker_sets(response: allocator_pb2.ExplainResponse) -> None:
@@ -259,8 +277,8 @@ def _print_estimate(estimate: types_pb2.StartEstimate) -> None:
             note=RANGE_BASIS,
         )
     elif not estimate.start_ms:
-        reasons = dict.fromkeys(filter(None, (estimate.message, likely.message)))
-        output.print_line(f"start time unknown: {'; '.join(reasons)}")
+        if estimate.unknown != "NOT_READY":
+            output.print_line(f"start time unknown: {estimate.message or likely.message}")
     elif likely.unknown == "NOT_READY":
         output.print_line(f"likely start: {RANGE_NOT_READY}")
     if not estimate.start_ms:

@@ -86,6 +86,8 @@ def describe(rejection: Rejection) -> str:
     if has_open_scope(rejection.subject):
         values["supplier"] = "node or provider"
     template, _ = _select_wording(rejection)
+    if "{availability}" in template:
+        values["availability"] = _describe_free(rejection, values)
     if rejection.lost_nodes:
         values["lost_nodes"] = rejection.lost_nodes
         template += "; this includes allocations on lost {lost_nodes}"
@@ -105,6 +107,20 @@ def describe(rejection: Rejection) -> str:
     if (renews_ms := rejection.number(RENEWS_AT)) and not _exceeds_whole_budget(rejection):
         template += f"; it renews at {format_utc(renews_ms)}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
+
+
+def _describe_free(rejection: Rejection, values: _Placeholders) -> str:
+    """Say how much is free, out of the total if that is known: `0 of 4 GPUs are free`."""
+    kind = values["kind"]
+    free = rejection.number(f"free.{kind}")
+    text = f"{values['free']} free"
+    if rejection.capacity >= max(free, 1):
+        amounts = [format_quantity(kind, each) for each in (free, rejection.capacity)]
+        verb = "is" if "1" in amounts else "are"
+        text = f"{' of '.join(amounts)} {display_unit(kind)} {verb} free"
+    if values["free_most"] != values["free"]:
+        text += f", but at most {values['free_most']} on one {values['supplier']}"
+    return text
 
 
 def _exceeds_whole_budget(rejection: Rejection) -> bool:

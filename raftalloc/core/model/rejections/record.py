@@ -39,7 +39,8 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved` and `fits_tentatively` are added to replies and never stored.
+    `unready`, `reserved`, `fits_tentatively` and `capacity` (the eligible total of the short kind) are added to
+    replies and never stored.
     `blocker` is only passed on to the `Refused` event.
     """
 
@@ -52,6 +53,7 @@ class Rejection:
     unready: tuple[UnreadyNode, ...] = dataclasses.field(default=(), repr=False)
     reserved: ReservedQuota | None = dataclasses.field(default=None, repr=False)
     fits_tentatively: bool = dataclasses.field(default=False, repr=False)
+    capacity: int = dataclasses.field(default=0, compare=False, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""

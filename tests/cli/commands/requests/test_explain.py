@@ -10,7 +10,7 @@ from raftalloc.cli.output import Exit
 Response = allocator_pb2.ExplainResponse
 
 
-def test_blocker_sets_and_smallest_change_are_shown(fake_cluster, raftalloc):
+def test_cause_is_shown_once_with_the_smallest_change(fake_cluster, raftalloc):
     blocker = allocator_pb2.Blocker(
         code="NO_CAPACITY", kind="cpu", message="the fleet: 3 requested"
     )
@@ -28,7 +28,7 @@ def test_blocker_sets_and_smallest_change_are_shown(fake_cluster, raftalloc):
         fake_cluster.only_request("Explain").request_id,
         fake_cluster.only_request("Explain").at_index,
     ) == (7, 9)
-    assert "blocker set 1: the fleet: 3 requested (blocks the request on its own)" in result.stdout
+    assert result.stdout.count("the fleet: 3 requested") == 1
     assert "smallest change that would let it start: release 1 cpu on n1" in result.stdout
 
 
@@ -110,7 +110,7 @@ def test_early_end_shows_its_cause_and_no_blockers(fake_cluster, raftalloc, code
     fake_cluster.respond("Explain", response)
     printed = raftalloc("explain", "7").stdout
     assert "because it must leave" in printed
-    assert "BLOCKER" not in printed
+    assert "cause:" not in printed
 
 
 def test_burst_is_shown(fake_cluster, raftalloc):

@@ -32,10 +32,7 @@ SPECS: Final = (
         code=NO_CAPACITY,
         category="RESOURCE_EXHAUSTED",
         meaning="There is not enough free capacity for the request at present.",
-        message=(
-            "not enough {kind}: {asked} requested, at most {free_most} free on one eligible"
-            " {supplier} ({free} in total)"
-        ),
+        message="not enough {kind}: {asked} requested, {availability}",
         remedy="request less or add capacity",
         waiting_helps=True,
         variants=(
