@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import re
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from raftalloc.client.handles.pinning import (
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
 
 _REQUEST_FIELDS: Final = tuple(field.name for field in fields(ResourceRequest))
 _OWN_OPTIONS: Final = ("local", "node_id", "pool", "provider", "cancel_on_loss", "on_notice")
+_PROGRAM_LENGTH_MAX: Final = 48
 _OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
 
 _log = logging.getLogger(__name__)
@@ -190,5 +194,17 @@ def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceReq
                 + "see help(ResourceManager.acquire), or pass a custom kind in the dict of resources",
             )
     if "agent_id" not in settings:
-        raise InvalidRequest("agent_id", "is required", 'for example, agent_id="trainer_1"')
+        settings["agent_id"] = _default_agent_id()
     return ResourceRequest(resources=amounts, **settings)
+
+
+def _default_agent_id() -> str:
+    """Name the agent after the program. The prefix keeps `research.py` out of the quota `research`."""
+    path = PurePath(sys.argv[0] if sys.argv else "")
+    program = path.parent.name if path.stem == "__main__" else path.stem
+    words = (
+        []
+        if program in ("-c", "-m")
+        else re.findall("[0-9A-Za-z_]+", program[:_PROGRAM_LENGTH_MAX])
+    )
+    return "-".join(["python", *words])

@@ -44,7 +44,7 @@ class AllocationMixin(ManagerBase):
         self,
         resources: Mapping[str, Amount] | None = None,
         *,
-        agent_id: str,
+        agent_id: str | None = None,
         on_notice: Callable[[Allocation], object] | None = None,
         **options: Unpack[AcquireOptions],
     ) -> PendingAllocation: ...
@@ -79,7 +79,8 @@ class AllocationMixin(ManagerBase):
             **options: Amounts by kind, and any field of `ResourceRequest`.
 
         Keyword Args:
-            agent_id: The agent that will hold the resources. Required.
+            agent_id: The agent that will hold the resources. Defaults to `python-PROGRAM`, such as
+                `python-train` in `train.py`.
             wait: Duration to wait for the grant, even through an outage or overload, or True for no
                 limit. By default, the request does not wait.
             lease_ttl: Defaults to 30 seconds; 0 turns the lease off.
@@ -105,7 +106,7 @@ class AllocationMixin(ManagerBase):
         self,
         resources: Mapping[str, Amount] | None = None,
         *,
-        agent_id: str,
+        agent_id: str | None = None,
         **options: Unpack[AcquireOptions],
     ) -> Requirement:
         """Return a decorator that holds resources during each call of a plain or async function.
@@ -119,7 +120,7 @@ class AllocationMixin(ManagerBase):
 
         Args:
             resources: Amounts by kind, as for `acquire`.
-            agent_id: The agent that will hold the resources.
+            agent_id: The agent that will hold the resources, with the default of `acquire`.
             **options: The options of `acquire`, except `idempotency_key` and `on_notice`.
 
         Returns:

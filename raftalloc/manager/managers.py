@@ -292,7 +292,7 @@ class SyncResourceManager:
         self,
         resources: Mapping[str, Amount] | None = None,
         *,
-        agent_id: str,
+        agent_id: str | None = None,
         on_notice: Callable[[SyncAllocation], object] | None = None,
         **options: Unpack[AcquireOptions],
     ) -> SyncAllocation: ...
@@ -323,7 +323,7 @@ class SyncResourceManager:
         self,
         resources: Mapping[str, Amount] | None = None,
         *,
-        agent_id: str,
+        agent_id: str | None = None,
         **options: Unpack[AcquireOptions],
     ) -> Requirement:
         """Return a decorator that acquires for each call. See `ResourceManager.requires`."""

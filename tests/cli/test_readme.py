@@ -32,14 +32,18 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     monkeypatch.setenv("RAFTALLOC_FLEET_HEARTBEAT_TIMEOUT_MS", "1000")
-    up, submit = re.findall(r"^raftalloc [^#\n]+", "".join(code_blocks("sh")), re.MULTILINE)
-    (program,) = code_blocks("python")
+    up, submit, up_again, register = re.findall(
+        r"^raftalloc [^#\n]+", "".join(code_blocks("sh")), re.MULTILINE
+    )
+    program = code_blocks("python")[0]
     try:
         cli(f"{up} --any-ports")
         cli(submit)
         printed = subprocess.check_output([sys.executable, "-c", program], text=True)
         assert printed.startswith("granted on ")
         assert not Path("raftalloc-data").exists()
+        cli(up_again)
+        cli(register)
 
         # Once this node is lost, the timeout has also passed since the example's last heartbeat.
         cli("raftalloc node register silent cache=1 --heartbeat")

@@ -19,5 +19,5 @@ async def mistakes(manager: SyncResourceManager, held: SyncAllocation) -> None:
     manager.acquire(cpus=1, agent_id="a")  # type: ignore[call-overload]  # misspelled
     manager.acquire(cpu=1, agent_id=7)  # type: ignore[call-overload]  # not a string
     manager.acquire(cpu=1, agent_id="a", timeout=30)  # type: ignore[call-overload]  # means wait
-    manager.acquire(cpu=1)  # type: ignore[call-overload]  # no agent
+    manager.acquire(cpu=1, agent_id=1)  # type: ignore[call-overload]
     await ResourceManager().acquire(cpus=1, agent_id="a")  # type: ignore[call-overload]  # misspelled

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+import traceback
 from unittest.mock import AsyncMock
 
 import pytest
@@ -58,9 +59,39 @@ def test_partial_grant_is_released_and_raised(manager, wait):
     assert entries(manager) == []
 
 
-def test_mistakes_get_a_remedy(manager):
-    with pytest.raises(InvalidRequest, match="agent_id: is required"):
+@pytest.mark.parametrize(
+    ("program", "agent_id"),
+    [
+        ("/app/research.py", "python-research"),
+        ("/app/crawler/__main__.py", "python-crawler"),
+        ("my job (2).py", "python-my-job-2"),
+        ("x" * 255, "python-" + "x" * 48),
+        ("-c", "python"),
+        ("", "python"),
+    ],
+)
+def test_agent_is_named_after_the_program(manager, monkeypatch, program, agent_id):
+    monkeypatch.setattr("sys.argv", [program])
+    with manager.acquire(cpu=1) as held:
+        assert held.agent_id == agent_id
+
+
+def test_decorator_needs_no_agent(manager):
+    assert len(manager.requires(cpu=1)(entries)(manager)) == 1
+
+
+def test_traceback_shows_the_total_and_how_to_wait(manager):
+    assert manager.allocate_resources(ResourceRequest(agent_id="a", resources={"cpu": 4}))
+    with pytest.raises(Rejected) as caught:
         manager.acquire(cpu=1)
+    caught.value.add_note("in job 7")
+    printed = "".join(traceback.format_exception_only(caught.value))
+    assert "0 of 4 cores are free" in printed
+    assert "remedy: pass wait=True" in printed
+    assert "in job 7" in printed
+
+
+def test_mistakes_get_a_remedy(manager):
     with pytest.raises(InvalidRequest, match=r"did you mean .?wait"):
         manager.acquire(cpu=1, agent_id="a", wiat=5)
     with pytest.raises(InvalidRequest, match="given twice"):

@@ -154,11 +154,11 @@ def test_explain_names_the_move_that_preempts(cli, work):
     assert "n1 preempting misplaced work" in cli("events read").stdout
     text = cli(f"explain {work}", Exit.FAILURE).stdout
     assert f"Preempting {work} on n1, because of a pool move" in text
-    assert re.search("pool secure is dedicated to other quotas .POOL_DEDICATED", text)
+    assert "pool secure is dedicated to other quotas (POOL_DEDICATED)" in text
     assert "feasible" not in text
     text = cli("explain cpu=1 -a web_2", Exit.FAILURE).stdout
     assert "2 by dedicated" in text
-    assert re.search("POOL_DEDICATED .* pools that are dedicated to other quotas", text)
+    assert "pools that are dedicated to other quotas (POOL_DEDICATED)" in text
 
 
 @pytest.mark.slow

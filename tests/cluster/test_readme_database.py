@@ -1,0 +1,67 @@
+"""The README's database example keeps a real PostgreSQL within four connections."""
+
+import os
+import shlex
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from raftalloc.cli.local_cluster import HOST
+from tests.doc_examples import code_blocks
+from tests.integrations.export.servers import PASSWORD, Postgres, running
+
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
+
+README = Path(__file__).parents[2] / "README.md"
+PROCESSES = 40
+
+
+def test_server_refuses_no_connection(tmp_path):
+    (commands,) = (block for block in code_blocks(README, "sh") if "db_connections" in block)
+    (program,) = (block for block in code_blocks(README, "python") if "db_connections" in block)
+    up, register = commands.splitlines()
+    (tmp_path / "query.py").write_text(program)
+    environment = dict(os.environ)
+    environment.pop("RAFTALLOC_ENDPOINTS", None)
+
+    def python(*arguments):
+        result = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert result.returncode == 0, result.stderr
+        return result
+
+    def cli(line):
+        return python("-m", "raftalloc.cli.main", *shlex.split(line)[1:])
+
+    with running(Postgres) as server:
+        server.query(f"CREATE USER agent PASSWORD '{PASSWORD}' CONNECTION LIMIT 4")
+        environment.update(
+            PGHOST=HOST,
+            PGPORT=str(server.port),
+            PGUSER="agent",
+            PGPASSWORD=PASSWORD,
+            PGDATABASE="postgres",
+            PGOPTIONS="-c post_auth_delay=1",  # Connections last a second, so they overlap.
+        )
+        try:
+            cli(f"{up} --any-ports")
+            cli(register)
+            with ThreadPoolExecutor(PROCESSES) as pool:
+                results = list(pool.map(python, ["query.py"] * PROCESSES))
+            events = cli("raftalloc events read").stdout
+        finally:
+            cli("raftalloc down")
+        assert "too many connections" not in (server.directory / "log").read_text()
+    assert [result.stdout for result in results] == ["(1,)\n"] * PROCESSES
+    assert "Queued" in events
+    assert "deadlock" not in "".join(result.stderr for result in results)
