@@ -12,6 +12,7 @@ from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import FITS_NOW
 from raftalloc.core.query.explain import explain, explain_pending
 from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler.screening import rules3
 from tests.core.oracle.explanations import check_explanation
 from tests.core.support.replicas import AllReplicas
 from tests.core.support.walk import Walk
@@ -101,7 +102,7 @@ def test_seeded_walk_satisfies_the_oracle(seed):
 def test_replicas_agree_when_settle_defers_work(seed, monkeypatch):
     monkeypatch.setattr(settle, "FIRED_MAX", 2)
     monkeypatch.setattr(admission, "ADMITTED_MAX", 2)
-    monkeypatch.setattr(admission, "FREED_ROWS_MAX", 1)
+    monkeypatch.setattr(rules3, "FREED_ROWS_MAX", 1)
     walk, rng = Walk(), SeededRandom(10_000 + seed)
     walk.setup(rng)
     for _ in range(STEPS):

@@ -628,6 +628,7 @@ def _wake_plan(state: State, request_id: int) -> None:
 
 def _drop_timelines(state: State, rows: Iterable[int]) -> None:
     """Drop the projections of fleet rows, and flag their planned starts for revalidation."""
+    state.queue.buckets.clear_forecast_blockers()
     for row in rows:
         state.caches.timelines.pop(row, None)
         state.caches.spare.invalidate(row)

@@ -3,13 +3,14 @@
 Start with `admission`, the scheduling loop, and `feasibility`, which checks one request.
 
     order/            which pending request goes first
+    screening/        which pending requests are worth trying
     backfill/         plans that keep capacity for blocked requests, and what may overtake them
     reservations/     booking capacity for a window, and allocating from it
     capacity_waits/   migrations and reservations that compete with requests for capacity
     pools/            how many nodes each elastic pool should have
 
 `grants`, `rejections` and `attribution` describe the outcome of an attempt, and `requeue` turns a
-victim back into a request. `screening`, `pruning` and `turn` only save work. `refill_wait` runs only
+victim back into a request. `bucket_groups` and `turn` only save work. `refill_wait` runs only
 without the rule `full_burst_refill`.
 
 `docs/internals/glossary.md` defines the terms.

@@ -23,7 +23,6 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, PREEMPTED
 from raftalloc.core.quota import burst
-from raftalloc.core.scheduler.admission import retry_candidates
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     exceeded_limits,
@@ -31,6 +30,7 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
     try_start,
 )
+from raftalloc.core.scheduler.screening.rules3 import retry_candidates
 from raftalloc.core.state.queue.buckets import QUOTA, UNKNOWN
 from raftalloc.core.state.root import State
 

@@ -8,9 +8,9 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Promised
-from raftalloc.core.scheduler import screening
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.screening import ceilings
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -62,7 +62,7 @@ def test_the_queue_is_sorted_again_only_after_a_waiting_tenants_share_changes(re
 def test_a_release_retries_a_request_behind_a_plan_only_if_it_can_reorder_them(replica, spy):
     replica.grant("x", disk=1)  # This keeps the disk contested.
     releases = replica.grant("x", disk=1), replica.grant("b", disk=1)
-    attempts = spy(screening, "_stays_below_ceilings")
+    attempts = spy(ceilings, "plans_with_own_rank")
     replica.submit(releases[0])
     assert not attempts.called
     replica.submit(releases[1])

@@ -16,7 +16,7 @@ from raftalloc.core.model.placement_spec import (
 )
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import QUEUED
-from raftalloc.core.scheduler import pruning
+from raftalloc.core.scheduler.screening import pruning
 from tests.core.support.commands import allocate, node, provider, reserve, vector
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import AllReplicas

@@ -1,68 +1,71 @@
-"""Screening skips the buckets that plans and reservations block, and changes no decision."""
+"""Screening skips the buckets that nodes, providers and quotas block, and changes no decision."""
 
-from __future__ import annotations
-
-from random import Random  # noqa: TID251 - seeded
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import SetQueue
 from raftalloc.core.model.events import Granted
-from raftalloc.core.scheduler import screening, turn
-from tests.core.support.commands import allocate, node, reserve
-from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
-
-pytestmark = pytest.mark.slow
-
-SETTINGS = {
-    "defaults": SetQueue(),
-    "holds": SetQueue(ageing_ms=MINUTE),
-    "fifo": SetQueue(order=commands.FIFO, ageing_ms=2 * MINUTE),
-    "fair tree": SetQueue(order=commands.PRIORITY_WITH_FAIR_TREE, half_life_ms=HOUR),
-    "no backfill": SetQueue(backfill=commands.NO_BACKFILL),
-    "preemption": SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, ageing_ms=MINUTE),
-}
+from raftalloc.core.scheduler import turn
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.screening.candidates import Candidates
+from tests.core.support.commands import allocate, node, quota, reserve
+from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+from tests.core.support.scarcity import SETTINGS, ScarceCluster
+from tests.marks import campaign, heavy_after_first
+from tools.bench.busy.shortages import SHORTAGES
+from tools.bench.busy.simulated.shortage_queue import ShortageQueue
 
 
-def run_busy_fleet(settings: SetQueue, seed: int) -> list[object]:
-    """Return the events of a full fleet with reservations and a mixed queue."""
-    rng = Random(seed)
-    nodes = [node(f"n{number}", cpu=8, memory=16) for number in range(4)]
-    reservations = [
-        reserve("r", cpu=6, start_ms=minutes * MINUTE, duration_ms=5 * MINUTE)
-        for minutes in (4, 12, 90)
-    ]
-    harness = Harness(settings, *nodes, *reservations, replicas=None)
-    for _ in range(100):
-        harness.advance(rng.choice([1, SECOND, 20 * SECOND]))
-        while len(harness.state.queue.requests) < 30:
-            cores = rng.choice([1, 1, 2, 3, 4, 8])
-            request = allocate(
-                rng.choice("abc"),
-                cpu=cores,
-                memory=cores * rng.choice([1, 2]),
-                priority=rng.choice([commands.LOW, commands.MEDIUM, commands.HIGH]),
-                duration_ms=rng.choice([0, 5, 60, 120, 600, 7_200]) * SECOND,
-                wait_ms=DAY,
-                requeue=rng.random() < 0.2,
-            )
-            harness.submit(request)
-        if grants := harness.live_grants():
-            harness.release(rng.choice(grants).allocation_id)
-    return harness.log
+def disable_screening(monkeypatch):
+    """Make every pass try every bucket."""
+    select = Candidates.__init__
+
+    def select_all(candidates, state, slots, cursors):
+        if ranking.depends_on_blocked_slots(state):  # The frozen screen is part of the order.
+            select(candidates, state, slots, cursors)
+        else:
+            candidates.mask = slots & state.queue.buckets.all_slots()
+
+    monkeypatch.setattr(Candidates, "__init__", select_all)
+    monkeypatch.setattr(Candidates, "screen_after_failure", Mock())
+    monkeypatch.setattr("raftalloc.core.scheduler.admission.may_be_unblocked", lambda *_: True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", heavy_after_first(range(len(SETTINGS) * campaign(short=2, long=20)))
+)
+def test_screening_changes_no_event(seed, monkeypatch):
+    screened = ScarceCluster(Harness(replicas=None), seed).run(steps=30)
+    disable_screening(monkeypatch)
+    assert ScarceCluster(Harness(replicas=None), seed).run(steps=30) == screened
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("name", SETTINGS)
-def test_screening_changes_no_event(name, monkeypatch):
-    screened = run_busy_fleet(SETTINGS[name], seed=1)
-    monkeypatch.setattr(
-        screening, "select_placeable", lambda _, slots, __: np.ones(len(slots), bool)
-    )
-    assert run_busy_fleet(SETTINGS[name], seed=1) == screened
+@pytest.mark.parametrize("seed", range(len(SETTINGS) * campaign(short=1, long=10)))
+def test_restored_replicas_decide_alike_beside_a_queue(seed):
+    harness = Harness()  # It compares its replicas after each entry.
+    ScarceCluster(harness, 1_000 + seed).run(steps=20)
+    assert harness.events(Granted)
+
+
+@pytest.mark.parametrize("shortage", SHORTAGES)
+def test_a_grant_beside_a_queue_takes_few_attempts(shortage):
+    costs = ShortageQueue(shortage, depth=50).run(releases=60)
+    assert costs.competing_grants > 0
+    assert costs.attempts_per_grant < 2.5
+
+
+def test_a_request_whose_imposed_end_precedes_a_plan_may_use_the_planned_quota():
+    harness = Harness(node("n1", cpu=99, disk=1), quota("a", cpu=8))
+    harness.submit(reserve("b", disk=1, start_ms=5 * HOUR, duration_ms=HOUR))
+    harness.submit(allocate(cpu=4, duration_ms=10 * HOUR))
+    harness.submit(allocate(cpu=8, priority=commands.HIGH, wait_ms=DAY))
+    brief = harness.submit(allocate(cpu=4, duration_ms=HOUR)).subject
+    open_ended = harness.submit(allocate(cpu=2, wait_ms=DAY)).subject
+    harness.release(brief)
+    assert open_ended in harness.values(Granted, "request_id")
 
 
 def fill_planned_node(harness: Harness) -> None:
@@ -75,6 +78,7 @@ def fill_reserved_node(harness: Harness) -> None:
     harness.submit(reserve("big", cpu=8, start_ms=harness.now_ms + 10 * MINUTE, duration_ms=HOUR))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit_node", [fill_planned_node, fill_reserved_node])
 def test_a_release_tries_none_of_the_buckets_that_would_run_too_long(commit_node, monkeypatch):
     harness = Harness(node("n1", cpu=8), replicas=None)

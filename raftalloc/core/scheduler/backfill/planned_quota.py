@@ -26,7 +26,7 @@ from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
 from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns, undrawn_models
 from raftalloc.core.state.queue.plans import PlannedStart
-from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
+from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, Lending, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
 
@@ -107,10 +107,19 @@ class QuotaForecast:
     def _borrowing(
         self, charge: Charge, others: Sequence[Charge], chain: list[int], column: int
     ) -> Iterator[Headroom]:
-        """Yield the headroom under each borrowing bound, on a copy of the loads with the changes."""
+        """Yield the headroom under each borrowing bound."""
         state = self._state
         if next(state.quotas.lending.bounds(chain, column), None) is None:
             return  # No bound applies, which saves the copy.
+
+        def booked(row: int) -> int:
+            return checks.booked_peak(state, row, column, self._at_ms, charge.until_ms)
+
+        yield from self.lending(column, others).bounds(chain, column, booked)
+
+    def lending(self, column: int, others: Sequence[Charge]) -> Lending:
+        """Return a copy of the lending state with the changes to one kind's loads."""
+        state = self._state
         lending = copy(state.quotas.lending)
         load = lending.load.copy()
         lending.load = load
@@ -121,11 +130,7 @@ class QuotaForecast:
                 load[row, column] = min(before + change, NO_LIMIT)
                 # Only usage beyond a quota's private, unlent amount reaches its parent.
                 change = parent_load_delta(before, change, lending.private.item(row, column))
-
-        def booked(row: int) -> int:
-            return checks.booked_peak(state, row, column, self._at_ms, charge.until_ms)
-
-        yield from lending.bounds(chain, column, booked)
+        return lending
 
     def _subtree_change(
         self, row: int, column: int, others: Sequence[Charge], agent: Agent | None = None
@@ -145,7 +150,7 @@ class QuotaForecast:
             yield leaf, -amount
         for other in work.counted(others, 2):
             if agent is None or agent.owns(self._state, other.agent_id, other.agent_type):
-                yield self._state.quotas.charged_row(other.agent_type), _total(other, column)
+                yield self._state.quotas.charged_row(other.agent_type), total_charged(other, column)
 
     def _sum_released(self, column: int, agent: Agent | None) -> dict[int, int]:
         """Total by quota row what the ended allocations and reservations no longer use."""
@@ -193,7 +198,7 @@ class QuotaForecast:
         return draws
 
 
-def _total(charge: Charge, column: int) -> int:
+def total_charged(charge: Charge, column: int) -> int:
     """Return a charge's amount in one column, over all its members."""
     if column == _COUNT:
         return charge.members

@@ -62,7 +62,7 @@ from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     may_draw_in_part,
     start_choices,
 )
-from raftalloc.core.state.queue.buckets import CAPACITY, QUOTA
+from raftalloc.core.state.queue.buckets import CAPACITY, PROVIDER, QUOTA
 from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State
@@ -278,7 +278,7 @@ def unplanned_heads(
         # Use the blocker that admission recorded. A bucket without one needs a quota check.
         if buckets.status[slot] == QUOTA:
             yield head, [buckets.quota_row.item(slot)]
-        elif buckets.status[slot] == CAPACITY or _quota_allows(state, head):
+        elif buckets.status[slot] in (CAPACITY, PROVIDER) or _quota_allows(state, head):
             yield head, None
         elif state.rules.planned_quota:
             # A new request blocked by quota stays blocked until something is released.

@@ -53,7 +53,7 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
         return False
     # Reclaim applies if the request stays within a nominal amount while the owner would borrow.
     return _is_within_nominal(state, queued, owner) and not any(
-        _fits_nominal(state, row, plan.event.total())
+        fits_nominal(state, row, plan.event.total())
         for row in _separate_quotas(state, owner, queued)
     )
 
@@ -125,7 +125,7 @@ def _minimum_demand(queued: Queued) -> Vector:
 def _is_within_nominal(state: State, queued: Queued, other: Queued) -> bool:
     """Return whether a request fits the nominal amounts of a quota that `other` is not under."""
     rows = _separate_quotas(state, queued, other)
-    return any(_fits_nominal(state, row, _minimum_demand(queued)) for row in rows)
+    return any(fits_nominal(state, row, _minimum_demand(queued)) for row in rows)
 
 
 def _separate_quotas(state: State, queued: Queued, other: Queued) -> list[int]:
@@ -135,7 +135,7 @@ def _separate_quotas(state: State, queued: Queued, other: Queued) -> list[int]:
     return [row for row in quotas.chain(quotas.charged_row(queued.agent_type)) if row not in shared]
 
 
-def _fits_nominal(state: State, row: int, demand: Vector) -> bool:
+def fits_nominal(state: State, row: int, demand: Vector) -> bool:
     """Return whether a quota has a nominal amount of some requested kind, and enough of each."""
     lending = state.quotas.lending
     within = [

@@ -55,6 +55,18 @@ def without_spare_kinds(plan: PlannedStart) -> PlannedStart:
     return replace(plan, amounts=amounts, omitted_kinds=spare)
 
 
+def binding_part_for_queue(state: State, plan: PlannedStart) -> PlannedStart:
+    """Return a plan without its spare kinds, unless it keeps them from every pending request."""
+    if not plan.event.spare_kinds:
+        return plan
+    if plan.event.is_near:
+        holders = _awaited_holders(state, plan, _rows_in_the_way(state, plan))
+        requests = work.counted(state.queue.requests.values(), 1)
+        if not any((each.queued.agent_id, each.queued.principal) in holders for each in requests):
+            return plan
+    return without_spare_kinds(plan)
+
+
 def loosest_plans(state: State, queued: Queued) -> tuple[PlannedStart, ...]:
     """Return the `extra_starts` with which a probe stands for the requests of every agent."""
     return tuple(map(without_spare_kinds, _wanted_plans(state, queued)))

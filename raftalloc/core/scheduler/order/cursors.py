@@ -124,9 +124,9 @@ class BucketCursors:
                 if cursor.bucket.requests:
                     self._state.queue.buckets.set_candidate(slot, cursor.bucket.head)
 
-    def slots(self) -> list[int]:
-        """Return the buckets that have moved past their first request."""
-        return list(self._cursors)
+    def slots(self) -> Collection[int]:
+        """Return a view of the buckets that have moved past their first request."""
+        return self._cursors.keys()
 
     def _probe_shortest_run(
         self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked

@@ -4,14 +4,14 @@ Requests with the same demand, constraints, quota, priority and so on either all
 unless their durations matter (see `bucket_key`). They share a bucket, and the scheduler
 usually tries only its head: the oldest request, unless agents take turns (`agent_turns`).
 
-A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
-suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.
+A bucket records whether nodes, providers or a particular quota last blocked it. It is retried only when
+that blocker changes (`scheduler.screening.candidates`). New and restored buckets are tried once.
 Demands are stored in (slots, kinds) arrays, so one NumPy pass compares a freed node with every
 bucket. A typical slot passes through these statuses:
 
     EMPTY -> UNKNOWN     a request opens the bucket
           -> CAPACITY    the scheduler finds no node for its head
-          -> EMPTY       a release selects it in `unblocked_by_node`, and its last request starts
+          -> EMPTY       a release makes room on a node, and its last request starts
 
 A bucket whose requests name a reservation has the status `DRAW` instead, and waits for that.
 
@@ -48,6 +48,10 @@ QUOTA = 3
 """The bucket is blocked by the quota in `QueueBuckets.quota_row`."""
 DRAW = 4
 """The bucket waits for a reservation. Unless it `needs_fleet`, admission, backfill and preemption pass it over."""
+PROVIDER = 5
+"""The bucket is blocked by providers, whatever the nodes have free."""
+QUOTA_KEPT = 6
+"""Like `QUOTA`, but plans keep the headroom or it is that of a GPU model, so other changes can free it."""
 
 _SLOTS_MIN = 64
 _KINDS_MIN = 16
@@ -57,7 +61,7 @@ NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
-    "agent", "has_start_needs", "needs_fleet",
+    "agent", "has_start_needs", "needs_fleet", "members", "selector", "spender",
 )  # fmt: skip
 """The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
@@ -89,6 +93,20 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         else (),
         # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
+    )
+
+
+def _selector_key(queued: Queued) -> BucketKey:
+    """Return the fields, other than the agent type, that select nodes, cards and providers."""
+    terms = queued.terms
+    return (
+        queued.constraints,
+        queued.gpu_models,
+        terms.pool,
+        terms.tolerations,
+        terms.providers,
+        terms.constrains_providers,
+        terms.unplaced,
     )
 
 
@@ -148,7 +166,7 @@ class QueueBuckets:
             admission pass tries a later request.
         candidate_version: Incremented by `set_candidate`.
         per_agent: Whether agents get separate buckets; see `bucket_key`. Likewise `per_workflow`.
-        quota_row: The quota that blocks each bucket of status `QUOTA`. A new slot has -1.
+        quota_row: The quota that blocks each bucket of status `QUOTA` or `QUOTA_KEPT`, and otherwise -1.
         requested: The number of buckets by kind name and agent type, for their primary demands.
         topology_request_count: The number of requests with spread, affinity or gang roles. Even a
             grant to another request can make these fit.
@@ -165,7 +183,7 @@ class QueueBuckets:
         self.candidate_version = 0
         self.requeued_count = 0
         self.status = np.zeros(_SLOTS_MIN, np.int64)
-        self.quota_row = np.zeros(_SLOTS_MIN, np.int64)
+        self.quota_row = np.full(_SLOTS_MIN, -1, np.int64)
         # Sort keys for `scheduler.order.ranking`. `level` is the number of priority classes that the
         # head has gained by ageing. `pending.Queue` writes it, and the head's other fields below.
         self.candidate = np.full(_SLOTS_MIN, _NO_CANDIDATE, np.int64)
@@ -184,8 +202,8 @@ class QueueBuckets:
         self.next_plan_ms = np.zeros(_SLOTS_MIN, np.int64)
         # For `scheduler.backfill.shortest_first`: the head's duration.
         self.duration_ms = np.zeros(_SLOTS_MIN, np.int64)
-        # For `scheduler.pruning`. Buckets of one family differ only in amounts.
-        self.family = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_families`.
+        # For `scheduler.screening.pruning`. Buckets of one family differ only in amounts.
+        self.family = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_groups`.
         # Set for alternative demands, GPU memory and gang roles, which the `needs` arrays do not describe.
         self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
         self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
@@ -194,11 +212,17 @@ class QueueBuckets:
         self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
         self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
         self.needs_fleet = np.zeros(_SLOTS_MIN, np.int64)  # `Queued.needs_fleet`.
-        self._families = StringPool()
+        # The fewest members of the primary demand with which a request starts.
+        self.members = np.zeros(_SLOTS_MIN, np.int64)
+        # Numbers in `_groups`, for `_selector_key` and `_spender_key`. Both are 0 for an empty key.
+        self.selector = np.zeros(_SLOTS_MIN, np.int64)
+        self.spender = np.zeros(_SLOTS_MIN, np.int64)
+        self._groups = StringPool()
         self._types = StringPool()
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
+        self._amounts = _zeros(_SLOTS_MIN, _KINDS_MIN)  # The whole demand, even if it is unplaced.
         # For `fairshare.nominal`, which fills it on demand: the least demand with which a request starts.
         self._start_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self.has_start_needs = np.zeros(_SLOTS_MIN, np.int64)
@@ -219,6 +243,8 @@ class QueueBuckets:
             bucket = self._open(key)
             self._describe(bucket.slot, queued)
             self._count_requested(queued, +1)
+            for column, amount in (node_needs | provider_needs).items():
+                self._amounts[bucket.slot, column] = amount
             # An unplaced request gets its node from an external scheduler, so it needs none here.
             self._store_needs(
                 bucket.slot, {} if queued.terms.unplaced else node_needs, provider_needs
@@ -296,9 +322,9 @@ class QueueBuckets:
         return self.by_key.get(self.key_of(queued))
 
     def sweep_names(self) -> None:
-        """Recycle some of the pooled agent type and family names that no bucket uses any more."""
+        """Recycle some of the pooled agent type and group names that no bucket uses any more."""
         self._types.sweep_periodically()
-        self._families.sweep_periodically()
+        self._groups.sweep_periodically()
 
     def agent_type_count(self) -> int:
         """Count the agent types that have pending requests."""
@@ -331,14 +357,19 @@ class QueueBuckets:
         return bucket
 
     def block(self, slot: int | Column, status: int, quota_row: int) -> None:
-        """Record why one or several buckets are blocked. `quota_row` matters only for `QUOTA`."""
+        """Record why one or several buckets are blocked."""
         self.status[slot] = status
-        self.quota_row[slot] = quota_row
+        self.quota_row[slot] = -1 if status == UNKNOWN else quota_row
 
     def clear_blocker(self, queued: Queued) -> None:
         """Reset a request's bucket to `UNKNOWN` so that it is retried."""
         if not queued.reservation_id:
             self.block(self.bucket_for(queued).slot, UNKNOWN, quota_row=-1)
+
+    def clear_forecast_blockers(self) -> None:
+        """Retry the `QUOTA_KEPT` buckets in the next pass, after a change to end times or to the fleet."""
+        if self.by_key:
+            self.block(np.flatnonzero(self.status == QUOTA_KEPT), UNKNOWN, quota_row=-1)
 
     def set_candidate(self, slot: int, request_id: int) -> None:
         """Rank a bucket by the given request until its head is restored as the candidate."""
@@ -385,8 +416,11 @@ class QueueBuckets:
         return slots
 
     def unblocked_by_provider(self, capacity: Column) -> SlotMask:
-        """Select the capacity-blocked buckets that request a kind this provider offers."""
-        return self.filter_supplied(capacity, self.status == CAPACITY)
+        """Select the buckets that may lack a kind which this provider offers."""
+        lacks_provider = self.status == PROVIDER
+        slots = self.filter_supplied(capacity, lacks_provider | (self.status == CAPACITY))
+        slots |= lacks_provider & (self.has_alternatives != 0)
+        return slots
 
     def filter_supplied(self, capacity: Column, slots: SlotMask) -> SlotMask:
         """Return those of `slots` that request a kind which a provider's `capacity` has."""
@@ -399,7 +433,7 @@ class QueueBuckets:
 
     def unblocked_by_quotas(self, rows: Iterable[int]) -> SlotMask:
         """Select the buckets blocked by any of these quotas."""
-        waiting: SlotMask = self.status == QUOTA
+        waiting: SlotMask = self.quota_row >= 0
         if not np.count_nonzero(waiting):
             return waiting
         blocked: SlotMask = np.zeros(len(self.status), np.bool_)
@@ -415,9 +449,13 @@ class QueueBuckets:
         """Return the kind columns that any bucket has ever requested of a node."""
         return list(self._node_kinds)
 
-    def node_needs_by_kind(self, slots: Column) -> Column:
-        """Return the amounts requested of a node, of shape (`node_kinds`, slots)."""
-        return self._node_needs.T.take(self.node_kinds(), axis=0).take(slots, axis=1)
+    def node_needs_of(self, slots: Column, kinds: list[int]) -> Column:
+        """Return the amounts requested of a node, of shape (kinds, slots)."""
+        return self._node_needs.T.take(kinds, axis=0).take(slots, axis=1)
+
+    def amounts(self, slots: Column, kind_count: int) -> Column:
+        """Return a copy of the primary demands, of shape (kinds, slots)."""
+        return self._amounts.T[:kind_count].take(slots, axis=1)
 
     def fit_on_nodes(self, slots: Column, rows: Column, free: Column) -> tuple[Mask, list[int]]:
         """Return whether each node demand fits, of shape (rows, slots), and the lines on which any does."""
@@ -476,10 +514,26 @@ class QueueBuckets:
         ]
         if queued.terms == NO_PLACEMENT_SPEC:  # Its text is long.
             family.remove(queued.terms)
-        self.family[slot] = self._families.acquire(repr(family))
+        self.family[slot] = self._groups.acquire(repr(family))
         self.has_alternatives[slot] = bool(queued.terms.has_options or queued.terms.roles)
         self.has_topology_rules[slot] = queued.terms.has_topology_rules
         self.shortest_ms[slot] = NO_DURATION
+        is_uniform_gang = queued.gang and not queued.terms.roles
+        self.members[slot] = (queued.terms.gang_min or queued.count) if is_uniform_gang else 1
+        self.selector[slot] = self._number_of(_selector_key(queued))
+        self.spender[slot] = self._number_of(self._spender_key(queued))
+
+    def _spender_key(self, queued: Queued) -> BucketKey:
+        """Return the fields, other than the agent type, that select per-agent limits and budgets."""
+        return (
+            queued.agent_id if self.per_agent else "",
+            queued.workflow_id if self.per_workflow else "",
+            queued.tenant if self.per_agent or self.per_workflow else "",
+            queued.terms.budget,
+        )
+
+    def _number_of(self, key: BucketKey) -> int:
+        return self._groups.acquire(repr(key) if any(key) else "")
 
     def _store_needs(
         self, slot: int, node_needs: dict[int, int], provider_needs: dict[int, int]
@@ -501,12 +555,14 @@ class QueueBuckets:
         self.candidate[slot] = _NO_CANDIDATE
         self._types.release(int(self.agent_type[slot]))
         self._types.sweep()
-        self._families.release(int(self.family[slot]))
-        self._families.sweep()
+        for numbers in (self.family, self.selector, self.spender):
+            self._groups.release(numbers.item(slot))
+        self._groups.sweep()
         for name in _ZEROED_ARRAYS:
             getattr(self, name)[slot] = 0
         self._node_needs[slot] = 0
         self._provider_needs[slot] = 0
+        self._amounts[slot] = 0
         self._free.append(slot)
 
     def ensure_kinds(self, kinds: int) -> None:
@@ -526,7 +582,7 @@ class QueueBuckets:
             width *= 2
         if (slots, width) == self._node_needs.shape:
             return
-        for name in ("_node_needs", "_provider_needs", "_start_needs"):
+        for name in ("_node_needs", "_provider_needs", "_amounts", "_start_needs"):
             old = getattr(self, name)
             grown = _zeros(slots, width)
             grown[: old.shape[0], : old.shape[1]] = old

@@ -154,6 +154,11 @@ class Lending:
         if root.row >= 0:  # Otherwise the root sets no bound.
             yield Headroom(root.amount + unused_private, root.row)
 
+    def unused_private(self, rows: Rows, kind: int) -> Rows:
+        """Return the idle quota that each row never lends, and 0 for the row -1."""
+        unused: Rows = np.maximum(self.private[rows, kind] - self.load[rows, kind], 0)
+        return unused * (rows >= 0)
+
     def potential(self, chain: list[int], kind: int) -> Headroom:
         """Return the headroom if the whole tree were idle."""
         return self._walk(chain, kind, lambda _: 0, None)

@@ -20,28 +20,13 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.spare_access import loosest_plans
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.state.queue.buckets import CAPACITY, NO_DURATION, UNKNOWN, SlotMask
+from raftalloc.core.state.queue.buckets import NO_DURATION, UNKNOWN, SlotMask
 from raftalloc.core.state.root import State
 
 GROUP_MIN = 16
 """Fewer buckets than this are cheaper to try one by one."""
 PROBES_MAX = 32
 """Maximum groups probed per family."""
-
-
-def prune_oversized(state: State, candidates: SlotMask) -> None:
-    """Remove and block the buckets that need more of some kind than any node has free."""
-    if np.count_nonzero(candidates) < GROUP_MIN:
-        return
-    fleet = state.fleet
-    buckets = state.queue.buckets
-    # The maximum of each kind over ready nodes and providers, which may come from different rows.
-    most_free = fleet.matrix.free[np.flatnonzero(fleet.is_ready)].max(axis=0, initial=0)
-    fitting = buckets.filter_fitting(most_free, candidates.copy())
-    # The buckets list only the primary demand, and an alternative may be smaller.
-    slots = np.flatnonzero(candidates & ~fitting & (buckets.has_alternatives == 0))
-    buckets.block(slots, CAPACITY, -1)
-    candidates[slots] = False
 
 
 def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[int]) -> None:

@@ -1,0 +1,183 @@
+"""Select the queue buckets that an admission pass must try.
+
+    status      woken by                              then screened against
+    CAPACITY    a freed node                          that node
+    PROVIDER    a freed provider of one of its kinds  its providers, and all nodes
+    QUOTA       a release under its quota             that quota, and all nodes
+    QUOTA_KEPT  the same, or a change to the plans    that quota, and all nodes
+    UNKNOWN     any pass                              all nodes
+
+When an attempt fails for a provider or a quota, the remaining candidates are screened against that too.
+So a queue pays only for the screens of the things that are short.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import filterfalse
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import fits_devices
+from raftalloc.core.scheduler.bucket_groups import quota_paths
+from raftalloc.core.scheduler.feasibility import Blocked
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.screening import ceilings, planned_quotas, providers
+from raftalloc.core.scheduler.screening.nodes import FrozenNodeScreen, NodeScreen
+from raftalloc.core.scheduler.screening.options import Options
+from raftalloc.core.scheduler.screening.quotas import QuotaScreen
+from raftalloc.core.state.queue.buckets import (
+    CAPACITY,
+    DRAW,
+    PROVIDER,
+    QUOTA,
+    QUOTA_KEPT,
+    SlotMask,
+)
+from raftalloc.core.state.root import State
+
+_PROVIDERS = -1
+"""Stands for the providers, where a limit is otherwise a quota's row."""
+
+
+class Candidates:
+    """The buckets to try until the next grant.
+
+    Attributes:
+        mask: The buckets that have been neither tried nor ruled out.
+    """
+
+    _looks_ahead = True
+
+    def __init__(self, state: State, slots: SlotMask, cursors: Collection[int]) -> None:
+        """Select among `slots`. `cursors` is a view of the buckets that are past their first request."""
+        self._state = state
+        self._buckets = state.queue.buckets
+        self._cursors = cursors
+        self._screened_limits: dict[int, None] = {}
+        self._is_frozen = ranking.depends_on_blocked_slots(state)
+        self.mask: SlotMask = slots & woken_slots(state, everything=self._is_frozen)
+        asleep = slots & ~self.mask
+        self._screen_by_blockers()
+        self._screen_by_nodes(asleep)
+
+    def screen_after_failure(self, demand: Demand, blocker: Blocked, keep: Collection[int]) -> None:
+        """Screen the candidates against the providers or quota that may have blocked an attempt."""
+        if blocker.reason != QUOTA and not demand.provider_parts:
+            return
+        limit = blocker.quota_row if blocker.reason == QUOTA else _PROVIDERS
+        if limit in self._screened_limits:
+            return
+        self._screened_limits[limit] = None
+        selected = self.mask & (self._buckets.status != DRAW)
+        selected[list(keep)] = False
+        (slots,) = selected.nonzero()
+        if limit != _PROVIDERS:
+            slots = slots[(quota_paths(self._state, slots) == limit).any(axis=0)]
+        self._screen(limit, slots)
+
+    def _screen_by_blockers(self) -> None:
+        """Screen each woken bucket against the providers or quota that it has recorded."""
+        buckets = self._buckets
+        (slots,) = self.mask.nonzero()
+        if not len(slots):
+            return
+        limits = buckets.quota_row[slots]
+        status = buckets.status[slots]
+        has_limit = (status == PROVIDER) | (status == QUOTA) | (status == QUOTA_KEPT)
+        for limit in dict.fromkeys(limits[has_limit].tolist()):
+            work.spend(len(slots) // 100)
+            blocked = slots[has_limit & (limits == limit)]
+            if limit != _PROVIDERS and self._state.freed.everything:  # The tree may have changed.
+                blocked = blocked[(quota_paths(self._state, blocked) == limit).any(axis=0)]
+            self._screen(limit, blocked)
+
+    def _screen(self, limit: int, slots: Column) -> None:
+        state = self._state
+        slots = self._screenable(slots)
+        if not len(slots):
+            return
+        if limit == _PROVIDERS:
+            is_short = providers.select_unsupplied(state, slots, looks_ahead=self._looks_ahead)
+            self._block(slots[is_short], PROVIDER, _PROVIDERS)
+            return
+        options = Options(state, slots)
+        screen = QuotaScreen(state, options, limit, looks_ahead=self._looks_ahead)
+        by_kind, by_model = screen.select_blocked()
+        is_blocked = options.all_by_bucket(by_kind)
+        self._block(slots[is_blocked], QUOTA, limit)
+        if self._looks_ahead and not is_blocked.all():
+            exceeded = planned_quotas.select_conflicting(state, options, limit, by_kind | by_model)
+            self._block(slots[options.all_by_bucket(exceeded) & ~is_blocked], QUOTA_KEPT, limit)
+
+    def _screenable(self, slots: Column) -> Column:
+        """Return those of `slots` that the screens of providers and quotas may rule out."""
+        if self._is_frozen:
+            return slots[:0]
+        return slots[~ceilings.have_claims(self._state, slots)]
+
+    def _screen_by_nodes(self, asleep: SlotMask) -> None:
+        """Screen the woken buckets against all nodes, and add those that a freed node may serve."""
+        state = self._state
+        fleet = state.fleet
+        screen = FrozenNodeScreen if self._is_frozen else NodeScreen
+        (woken,) = self.mask.nonzero()
+        if len(woken):
+            (nodes,) = (fleet.is_ready & fleet.is_node).nonzero()
+            passes = screen(state, woken).select_placeable(nodes)
+            # The screen covers only the primary demand, and an alternative may be smaller.
+            passes |= self._buckets.has_alternatives[woken] != 0
+            self._block(woken[~passes], CAPACITY, -1)
+        (waiting,) = (asleep & (self._buckets.status == CAPACITY)).nonzero()
+        freed_nodes = list(filter(fleet.is_node.item, state.freed.rows))
+        if len(waiting) and freed_nodes:
+            self.mask[waiting] = screen(state, waiting).select_placeable(np.array(freed_nodes))
+
+    def _block(self, slots: Column, status: int, quota_row: int) -> None:
+        self._buckets.block(slots, status, quota_row)
+        self.mask[slots] = False
+
+
+def woken_slots(state: State, *, everything: bool) -> SlotMask:
+    """Select the buckets that something other than a freed node may have unblocked."""
+    buckets = state.queue.buckets
+    freed = state.freed
+    if everything or freed.everything:
+        return buckets.all_slots()
+    slots = buckets.unknown()
+    for row in filterfalse(state.fleet.is_node.item, freed.rows):
+        slots |= buckets.unblocked_by_provider(state.fleet.matrix.capacity[row])
+    if freed.quotas:
+        slots |= buckets.unblocked_by_quotas(freed.quotas)
+    if freed.plans:
+        slots |= buckets.status == QUOTA_KEPT
+    return slots
+
+
+def may_be_unblocked(state: State, slot: int, demand: Demand) -> bool:
+    """Check a capacity-blocked bucket against the freed rows' devices and constraints.
+
+    This is finer than a comparison of amounts, and still cheaper than a placement.
+    """
+    if state.freed.everything or state.queue.buckets.status[slot] != CAPACITY:
+        return True
+    return any(_row_matches(state, row, demand) for row in state.freed.rows)
+
+
+def _row_matches(state: State, row: int, demand: Demand) -> bool:
+    """Return whether a freed node has room for one member, or a freed provider may be of use."""
+    fleet = state.fleet
+    if not fleet.is_node[row]:
+        return bool(demand.provider_parts)
+    free = fleet.matrix.free[row]
+    if not demand.node_parts or any(free[column] < amount for column, amount in demand.node_parts):
+        return False
+    if demand.constraints and not fleet.constraint_mask(demand.constraints)[row]:
+        return False
+    if not demand.gpu:
+        return True
+    models = fleet.model_mask(*demand.cards)[row : row + 1]
+    return bool(fits_devices(fleet.device_free[row : row + 1], models, demand.gpu)[0])
