@@ -155,17 +155,27 @@ def _find_sole_users(state: State) -> SoleUsers:
 def _sole_requesters(state: State, kind: int, total: int) -> tuple[int, ...]:
     """Return the positions that have all holdings of a kind, and all requests for it."""
     name = state.kinds.names[kind]
-    agent_types = iter(state.queue.buckets.requested[name])
-    first = next(agent_types)
+    agent_types = list(state.queue.buckets.requested[name])
+    known = state.caches.shares.requester_positions
+    if name not in known or known[name][0] != agent_types:
+        if not (common := _common_positions(state, name, agent_types)):
+            return ()
+        known[name] = agent_types, common
+    return _holding_all(state, known[name][1], kind, total)
+
+
+def _common_positions(state: State, name: str, agent_types: list[str]) -> tuple[int, ...]:
+    """Return the positions of all the agent types that request a kind, or record two rivals for it."""
+    first, *others = agent_types
     common = _positions(state, state.quotas.row(first))
-    for other in agent_types:
+    for other in others:
         work.spend(3)
         positions = _positions(state, state.quotas.row(other))
         common = tuple(each for each in common if each in positions)
         if not common:
             state.caches.shares.rivals[name] = first, other
             return ()
-    return _holding_all(state, common, kind, total)
+    return common
 
 
 def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:

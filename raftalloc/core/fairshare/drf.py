@@ -30,9 +30,9 @@ are cached, and a grant invalidates only its own top-level subtree.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cmp_to_key
-from itertools import accumulate, count, filterfalse
+from itertools import accumulate, count, filterfalse, pairwise
 
 from raftalloc.core import work
 from raftalloc.core.fairshare import counting, fair_tree, nominal
@@ -104,7 +104,7 @@ def share_levels(state: State, requester: Requester) -> SharePath:
         return fair_tree.share_levels(state, row)
     if row < 0:
         return (ZERO_SHARE,)
-    path = list(ranking_path(state, row))
+    path = _cached_path(state, row)
     if len(path) == 1 and not is_group(state, row):
         return (quota_share(state, name),)
     below = state.caches.shares.paths.setdefault(path[-1], {})
@@ -112,6 +112,13 @@ def share_levels(state: State, requester: Requester) -> SharePath:
     if cached is None:
         cached = below[row, kind] = _compute_levels(state, path, kind)
     return cached
+
+
+def _cached_path(state: State, row: int) -> list[int]:
+    paths = state.caches.shares.ranking_paths
+    if row not in paths:
+        paths[row] = list(ranking_path(state, row))
+    return paths[row]
 
 
 def named_levels(state: State, requester: Requester) -> list[tuple[str, Share]]:
@@ -164,7 +171,7 @@ def ranking_quota(state: State, agent_type: str) -> int:
     if depends_on_all_usage(state):
         return state.quotas.row(ROOT)
     row = state.quotas.row(agent_type)
-    return list(ranking_path(state, row))[-1] if row >= 0 else -1
+    return _cached_path(state, row)[-1] if row >= 0 else -1
 
 
 def _get_group(state: State, row: int) -> Group:
@@ -183,14 +190,22 @@ def _get_group(state: State, row: int) -> Group:
 def _members(state: State, row: int) -> Iterator[Member]:
     yield WEIGHT_ONE, _direct_usage(state, row)
     for quota_row in member_rows(state, row):
-        yield state.quotas.weights[quota_row], blended_usage(state, quota_row)
+        yield state.quotas.weights[quota_row], _member_usage(state, quota_row)
+
+
+def _member_usage(state: State, row: int) -> dict[int, int]:
+    """Return a read-only `blended_usage`. A group is rebuilt whenever one of its members changes."""
+    usage = state.caches.shares.usage
+    if row not in usage:
+        usage[row] = blended_usage(state, row)
+    return usage[row]
 
 
 def _direct_usage(state: State, row: int) -> dict[int, int]:
     """Return the usage charged to a quota itself, excluding its descendants."""
     held = blended_usage(state, row)
     for child in state.quotas.child_rows.get(row, ()):
-        for kind, amount in blended_usage(state, child).items():
+        for kind, amount in _member_usage(state, child).items():
             held[kind] -= amount
     return {kind: amount for kind, amount in held.items() if amount}
 
@@ -243,16 +258,11 @@ def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Reque
     if has_one_level(state):
         listed = list(requesters)
         return dict(zip(listed, rank_types(state, [name for name, _ in listed]), strict=True))
-    found = [(share_levels(state, requester), requester) for requester in dict.fromkeys(requesters)]
-    found.sort(key=cmp_to_key(_compare))
-    ranks: dict[Requester, int] = {}
-    rank = 0
-    before = found[0][0] if found else (ZERO_SHARE,)
-    for levels, requester in found:
-        rank += compare_share_paths(before, levels) < 0
-        ranks[requester] = rank
-        before = levels
-    return ranks
+    paths = {requester: share_levels(state, requester) for requester in requesters}
+    distinct = sorted(dict.fromkeys(paths.values()), key=cmp_to_key(compare_share_paths))
+    steps = (compare_share_paths(lower, higher) < 0 for lower, higher in pairwise(distinct))
+    ranks = dict(zip(distinct, accumulate(steps, initial=0), strict=False))
+    return {requester: ranks[levels] for requester, levels in paths.items()}
 
 
 def has_one_level(state: State) -> bool:
@@ -287,10 +297,6 @@ def rank_types(state: State, agent_types: Sequence[str]) -> list[int]:
     keys = share_keys(state, agent_types)
     rank_by_key = dict(zip(sorted(dict.fromkeys(keys)), count(), strict=False))
     return list(map(rank_by_key.__getitem__, keys))
-
-
-def _compare(first: tuple[SharePath, Requester], second: tuple[SharePath, Requester]) -> int:
-    return compare_share_paths(first[0], second[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,10 +336,14 @@ class Group:
     weight: int
     columns: dict[int, KindUsage]
     counted: dict[int, int] | None = None
+    _known: dict[tuple[Share, int], Share] = field(default_factory=dict, init=False, compare=False)
 
     def share(self, requester_share: Share, kind: int) -> Share:
         """Return the group's share for a requester with this share and dominant kind."""
-        return max_share(self._limit(*each) for each in self._shares(requester_share, kind))
+        key = requester_share, kind
+        if key not in self._known:  # Many members have equal shares, above all the idle ones.
+            self._known[key] = max_share(self._limit(*each) for each in self._shares(*key))
+        return self._known[key]
 
     def _limit(self, kind: int, share: Share) -> Share:
         if self.counted is None:

@@ -180,8 +180,7 @@ def _convert_holds(
         pending = state.queue.requests[request_id]
         if request_id != turn_owner.request_id:
             earlier = tuple(other for other in new_starts if other.event.request_id < request_id)
-            start = known_start(forecast, pending, earlier)
-            if start is not None and start.start_ms < end_ms:
+            if start := known_start(forecast, pending, earlier, before_ms=end_ms):
                 event = _to_event(state, start)
                 yield event
                 new_starts.append(build_planned_start(event))

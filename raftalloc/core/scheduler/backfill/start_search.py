@@ -142,16 +142,16 @@ def earliest_start(
 
 
 def known_start(
-    forecast: ReleaseForecast, pending: PendingRequest, extra_starts: EarlierStarts
+    forecast: ReleaseForecast, pending: PendingRequest, extra_starts: EarlierStarts, before_ms: int
 ) -> Start | None:
-    """Find a request's earliest start that depends only on known end times."""
+    """Find a request's earliest start that depends only on known end times, if it precedes `before_ms`."""
     state = forecast.state
     # Every short grant asks this about every hold, so first try without a forecast of the fleet.
     choices = start_choices(state, pending.queued)
     if all(open_ended.blocks_provider(state, demand) for _, demand in choices):
         return None
     ahead = _plans_ahead(state, pending.queued, extra_starts)
-    return _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
+    return _Search(forecast, pending, ahead, _NOTHING_AWAITED, before_ms=before_ms).run()
 
 
 def start_behind(
@@ -358,6 +358,7 @@ class _Search:
 
     It respects the plans `ahead`. With `awaits_throttled`, it also assumes that a throttled node recovers
     once it has more free capacity than now. `tries_now` is for a search before the due timers have fired.
+    It finds no start at or after `before_ms`.
     """
 
     def __init__(
@@ -369,6 +370,7 @@ class _Search:
         *,
         awaits_throttled: bool = False,
         tries_now: bool = False,
+        before_ms: int = _NEVER_MS,
     ) -> None:
         state = forecast.state
         self._state = state
@@ -382,6 +384,7 @@ class _Search:
         if self._is_hold or tries_now:
             # An awaited allocation may end at any moment.
             self._times = np.insert(self._times, 0, state.now_ms)
+        self._before_ms = before_ms
         self._plans_quota = state.rules.planned_quota and bool(
             bounded_quotas(state, pending.queued.agent_type)
         )
@@ -442,11 +445,34 @@ class _Search:
             return None
         if self._lacks_budget(option, demand):
             return None
+        if self._stays_short_of_quota(option, demand):
+            return None
         for index in self._indexes_from(self._first_possible_index(option, demand, has_room)):
-            start = self._try_start_at(option, demand, self._times.item(index))
-            if start is not None:
+            start_ms = self._times.item(index)
+            if start_ms >= self._before_ms:
+                break
+            if start := self._try_start_at(option, demand, start_ms):
                 return start
         return None
+
+    def _stays_short_of_quota(self, option: Queued, demand: Demand) -> bool:
+        """Return True if no start time can have the quota, which saves trying each.
+
+        Without reservations, usage only falls. So it is enough to check the last time, beside the plans
+        that overlap every possible run.
+        """
+        state = self._state
+        if not self._plans_quota or state.reservations.by_id:
+            return False
+        times = self._times[self._times < self._before_ms]
+        if not len(times):
+            return True
+        last_ms = times.item(-1)
+        first_end_ms = times.item(0) + option.duration_ms if option.duration_ms else 0
+        overlapping = tuple(
+            plan for plan in self._ahead if not 0 < first_end_ms <= plan.event.start_ms
+        )
+        return not self._has_quota(option, demand, last_ms, 0, overlapping)
 
     def _adapt_demand(self, demand: Demand) -> Demand:
         """Adjust a demand's placement settings to what this search awaits."""

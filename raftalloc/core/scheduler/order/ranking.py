@@ -315,7 +315,7 @@ def _top_class(state: State, slots: SlotMask, request_ids: Column) -> tuple[int,
 
 def _sort_top_class(state: State, slots: SlotMask, request_ids: Column) -> Column | None:
     """Return the slots of the best class in order, or None if selecting them share by share is cheaper."""
-    if not (state.queue.uses_shares() and drf.has_one_level(state)):
+    if not state.queue.uses_shares():
         return None
     highest, front = _top_class(state, slots, request_ids)
     (tied,) = front.nonzero()
@@ -407,7 +407,8 @@ def decode_requesters(state: State, numbers: list[int]) -> list[drf.Requester]:
     """Return `decode_requester` for each number."""
     work.spend(5 * len(numbers))
     if drf.rank_depends_on_kind(state):
-        return [decode_requester(state, number) for number in work.counted(numbers, 5)]
+        types = state.queue.buckets.agent_type_names([number // KINDS_MAX for number in numbers])
+        return list(zip(types, [number % KINDS_MAX for number in numbers], strict=True))
     names = map(state.queue.buckets.agent_type_name, numbers)
     return [(name, drf.ANY_KIND) for name in names]
 

@@ -102,6 +102,10 @@ class ShareCache:
         uncontested_history: The past usage that `contested.refresh` last saw of the kinds without rivals.
         rivals: By kind name, two agent types of different top-level quotas. While both request the kind,
             it has no sole user.
+        requester_positions: By kind name, the agent types that requested it when last seen, and the
+            competing quotas that they all belong to.
+        ranking_paths: The results of `hierarchy.ranking_path`.
+        usage: The `hierarchy.blended_usage` of the members of groups.
         chain_positions: By the rows of a quota and its ancestors, the competing quotas among them, leaf first.
         has_contest_changed: Whether `sole_users` has changed since the queue was last told.
     """
@@ -124,6 +128,9 @@ class ShareCache:
     sole_users: SoleUsers = field(default_factory=dict)
     uncontested_history: dict[int, int] = field(default_factory=dict)
     rivals: dict[str, tuple[str, str]] = field(default_factory=dict)
+    requester_positions: dict[str, tuple[list[str], tuple[int, ...]]] = field(default_factory=dict)
+    ranking_paths: dict[int, list[int]] = field(default_factory=dict)
+    usage: dict[int, dict[int, int]] = field(default_factory=dict)
     chain_positions: dict[tuple[int, ...], tuple[int, ...]] = field(default_factory=dict)
     is_contest_stale: bool = True
     has_contest_changed: bool = False
@@ -145,6 +152,9 @@ class ShareCache:
         self.nominal_ranks.clear()
         self.pools = None
         self.rivals.clear()
+        self.requester_positions.clear()
+        self.ranking_paths.clear()
+        self.usage.clear()
         self.chain_positions.clear()
         self.is_contest_stale = True
 
@@ -156,6 +166,7 @@ class ShareCache:
         for row in chain:
             self.by_row.pop(row, None)
             self.keys.pop(row, None)
+            self.usage.pop(row, None)
             self.groups.pop(row, None)
             self.paths.pop(row, None)
             if row in self.watched:
