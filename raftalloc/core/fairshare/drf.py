@@ -105,8 +105,6 @@ def share_levels(state: State, requester: Requester) -> SharePath:
     if row < 0:
         return (ZERO_SHARE,)
     path = _cached_path(state, row)
-    if len(path) == 1 and not is_group(state, row):
-        return (quota_share(state, name),)
     below = state.caches.shares.paths.setdefault(path[-1], {})
     cached = below.get((row, kind))
     if cached is None:
@@ -242,8 +240,7 @@ def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> li
     """Return all requesters tied for the lowest share."""
     least: list[Requester] = []
     lowest: SharePath = (ZERO_SHARE,)
-    for requester in requesters:
-        levels = share_levels(state, requester)
+    for requester, levels in _share_paths(state, list(requesters)).items():
         order = compare_share_paths(levels, lowest) if least else -1
         if order < 0:
             least = [requester]
@@ -258,11 +255,27 @@ def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Reque
     if has_one_level(state):
         listed = list(requesters)
         return dict(zip(listed, rank_types(state, [name for name, _ in listed]), strict=True))
-    paths = {requester: share_levels(state, requester) for requester in requesters}
+    paths = _share_paths(state, list(requesters))
     distinct = sorted(dict.fromkeys(paths.values()), key=cmp_to_key(compare_share_paths))
     steps = (compare_share_paths(lower, higher) < 0 for lower, higher in pairwise(distinct))
     ranks = dict(zip(distinct, accumulate(steps, initial=0), strict=False))
     return {requester: ranks[levels] for requester, levels in paths.items()}
+
+
+def _share_paths(state: State, requesters: list[Requester]) -> dict[Requester, SharePath]:
+    """Return `share_levels` for each requester, reading the cached ones directly."""
+    cache = state.caches.shares
+    if cache.is_contest_stale:
+        counting.of(state).refresh(state)
+    by_top = {} if state.queue.uses_fair_tree() else cache.paths
+    rows = state.quotas.rows_of([name for name, _ in requesters])
+    paths = {}
+    for requester, row in zip(requesters, rows, strict=True):
+        path = cache.ranking_paths.get(row)
+        below = by_top.get(path[-1]) if path else None
+        cached = below.get((row, requester[1])) if below else None
+        paths[requester] = cached or share_levels(state, requester)
+    return paths
 
 
 def has_one_level(state: State) -> bool:

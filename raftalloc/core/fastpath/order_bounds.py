@@ -18,14 +18,14 @@ from itertools import islice
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import contested, counting, drf, nominal
 from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
-from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.quotas.shares import ShareCache, SharePath, compare_share_paths
@@ -116,11 +116,12 @@ class OrderBounds:
                 return False
         return True
 
-    def slots_within(self, depth: int) -> Iterator[int]:
-        """Yield the buckets that may be among the first `depth` that backfill counts."""
+    def slots_within(
+        self, depth: int, mask: Mask, always_counts: Callable[[int], bool]
+    ) -> Iterator[int]:
+        """Yield the buckets of a mask that may be among its first `depth` that backfill counts."""
         state = self._state
         buckets = self._state.queue.buckets
-        mask = buckets.plannable_slots()
         slots = np.flatnonzero(mask)
         work.spend(100 + len(slots) // 10)
         if state.queue.has_subpriorities() or nominal.ranks_by_nominal(state):
@@ -135,8 +136,8 @@ class OrderBounds:
         agents = buckets.agent[slots]
         tiers = self._rank_bounds(requesters) - classes * ranking.RANKS_PER_CLASS
         earliest, latest = tiers * (len(slots) + 2) + self._turn_bounds(agents)
-        in_order = np.lexsort((ids, latest))[: planning.BUCKET_SCAN_MAX].tolist()
-        counted = (each for each in in_order if planning.always_counts(state, slots.item(each)))
+        in_order = np.lexsort((ids, latest))[: heads.BUCKET_SCAN_MAX].tolist()
+        counted = (each for each in in_order if always_counts(slots.item(each)))
         found = np.arange(len(slots))
         for last in islice(counted, depth - 1, depth):
             found = np.flatnonzero(earliest - (ids <= ids[last]) < latest[last])
@@ -145,7 +146,7 @@ class OrderBounds:
         for each in work.counted(found[ids[found].argsort(kind="stable")].tolist(), 2):
             group = classes.item(each), requesters.item(each), agents.item(each)
             if counts[group] < depth:
-                counts[group] += planning.always_counts(state, slots.item(each))
+                counts[group] += always_counts(slots.item(each))
                 yield slots.item(each)
 
     def _turn_bounds(self, agents: Column) -> Column:

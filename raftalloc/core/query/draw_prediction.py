@@ -50,5 +50,5 @@ def _new_starts(
     """Return the starts that would be planned before a draw is granted."""
     if not (plan.unreserved and state.queue.requests and draw_rules.of(state).HAS_FLEET_PARTS):
         return ()
-    events = planning.Planner(state, queued, skipped_id=cancelled_id).plan_ahead_of(queued)
+    events = planning.plan_all_lanes_ahead(state, queued, skipped_id=cancelled_id)
     return tuple(build_planned_start(event) for event in events if isinstance(event, Promised))

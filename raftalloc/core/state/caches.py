@@ -101,7 +101,7 @@ class Caches:
             Cleared by changes that this forecast could not include, such as a new node, a preemption
             notice or a cancelled reservation.
         new_plans: IDs of requests that got a plan in this entry. The next entry empties it and checks
-            those plans again, as a restored replica would.
+            those plans again, as a restored replica would. Within an entry, all replicas have the same.
         backfill_key: The versions of the queue and the plans, and the queue settings, when backfill last
             found that no request needed a new plan. It skips its scan while these and the fair shares
             are unchanged. Dropped when a pool or tenant changes.

@@ -137,7 +137,7 @@ def test_a_head_that_shares_move_into_the_backfill_depth_gets_a_plan():
     fleet = node("n1", cpu=10), node("n2", memory=100), allocate("x", cpu=1, duration_ms=HOUR_MS)
     _send(harness, commands.SetQueue(depth=1), *fleet, *[allocate("b", memory=1)] * 3)
     _send(harness, *(allocate(name, cpu=10, duration_ms=1, **WAITS) for name in "ab"))
-    passing = allocate("x", memory=1, priority=commands.LOW)
+    passing = allocate("x", cpu=1, duration_ms=HOUR_MS // 2, priority=commands.LOW)
     assert len(events_of(_send(harness, passing), Promised)) == 1
     urgent = allocate("a", memory=1, priority=commands.HIGH)
     assert not events_of(_send(harness, urgent, passing, urgent, passing), Promised)

@@ -103,8 +103,9 @@ def planned(harness, *pending):
     running = allocate("x", cpu=4, duration_ms=999)
     fleet = [node("n1", cpu=10), running, node("n2", cpu=6), node("n3", disk=9)]
     harness.apply(1, [*fleet, *pending])
-    made = harness.apply(2, [allocate("a", disk=1)])
+    made = harness.apply(2, [allocate("a", cpu=1, duration_ms=1)])
     assert len(events_of(made, Promised)) == len(pending)
+    harness.apply(2, [release(made.outcomes[0])])
     classify_pending(harness, 2)
 
 
@@ -139,11 +140,15 @@ def test_first_grant_with_an_end_triggers_planning(harness):
 
 def test_release_of_an_open_ended_allocation_triggers_planning(harness):
     running = [allocate(cpu=4), allocate(cpu=3, duration_ms=1000)]
-    endless = harness.apply(1, [node("n1", cpu=10), *running, node("n2", memory=99)]).outcomes[1]
+    endless = harness.apply(1, [node("n1", cpu=10), *running]).outcomes[1]
     harness.apply(2, [allocate(cpu=10, wait_ms=9000)])
-    assert not events_of(harness.apply(3, [allocate(memory=1)]), Promised)
+    assert not events_of(harness.apply(3, [allocate(cpu=1, duration_ms=500)]), Promised)
     classify_pending(harness, 3)
-    batch = [allocate(memory=1), release(endless), *[allocate(memory=1)] * 3]
+    batch = [
+        allocate(cpu=1, duration_ms=500),
+        release(endless),
+        *[allocate(cpu=1, duration_ms=500)] * 3,
+    ]
     assert events_of(harness.apply(4, batch), Promised)
 
 
@@ -178,9 +183,9 @@ def test_unexamined_pending_request_is_not_overtaken(harness, monkeypatch):
 @pytest.mark.parametrize("releases", [False, True])
 def test_start_is_planned_once_fair_share_reorders_the_tenants(harness, releases):
     """Until then the new requests rank first, so no plan is needed."""
-    fleet = [node("n1", cpu=10), node("n2", memory=100), allocate("x", cpu=4, duration_ms=1000)]
+    fleet = [node("n1", cpu=10, memory=100), allocate("x", cpu=4, duration_ms=1000)]
     held = harness.apply(1, [*fleet, allocate("large", memory=10)]).outcomes[-1]
-    harness.apply(2, [allocate("large", cpu=10, wait_ms=9000)])
+    harness.apply(2, [allocate("large", cpu=10, memory=1, wait_ms=9000)])
     classify_pending(harness, 2)
     batch = [allocate("small", memory=1 if releases else 3)] * 3
     assert not events_of(harness.apply(3, batch), Promised)

@@ -18,8 +18,8 @@ HOUR_MS = 3_600_000
 
 
 class Replica(Harness):
-    def __init__(self, *setup):
-        super().__init__(*setup, now_ms=1, replicas=None)
+    def __init__(self, *setup, **options):
+        super().__init__(*setup, now_ms=1, replicas=None, **options)
 
     def grant(self, agent, **fields):
         """Return the command that releases the new allocation."""
@@ -37,11 +37,12 @@ def spy(monkeypatch):
     return wrap
 
 
-@pytest.fixture
-def replica():
+def with_plan(**options):
     """`b` waits behind the planned start of `a`, and would fit without it."""
     running = allocate("x", cpu=4, duration_ms=HOUR_MS)
-    replica = Replica(commands.SetQueue(depth=1), node("n1", cpu=10), node("n2", disk=99), running)
+    replica = Replica(
+        commands.SetQueue(depth=1), node("n1", cpu=10), node("n2", disk=99), running, **options
+    )
     replica.submit(
         allocate("a", cpu=10, wait_ms=2 * HOUR_MS), allocate("b", cpu=5, wait_ms=HOUR_MS)
     )
@@ -50,7 +51,17 @@ def replica():
     return replica
 
 
-def test_the_queue_is_sorted_again_only_after_a_waiting_tenants_share_changes(replica, spy):
+def test_a_grant_that_competes_with_no_request_does_not_sort_the_queue(spy):
+    replica = with_plan()
+    sorts = spy(ranking, "heads_in_order")
+    replica.grant("b", disk=1)
+    assert not sorts.called
+    replica.grant("x", cpu=1, duration_ms=1)
+    assert sorts.called
+
+
+def test_rules_6_sort_the_queue_again_only_after_a_waiting_tenants_share_changes(spy):
+    replica = with_plan(rules=6)
     sorts = spy(ranking, "slots_in_order")
     replica.submit(replica.grant("x", disk=1))
     assert not sorts.called
@@ -59,7 +70,8 @@ def test_the_queue_is_sorted_again_only_after_a_waiting_tenants_share_changes(re
     assert sorts.called
 
 
-def test_a_release_retries_a_request_behind_a_plan_only_if_it_can_reorder_them(replica, spy):
+def test_a_release_retries_a_request_behind_a_plan_only_if_it_can_reorder_them(spy):
+    replica = with_plan()
     replica.grant("x", disk=1)  # This keeps the disk contested.
     releases = replica.grant("x", disk=1), replica.grant("b", disk=1)
     attempts = spy(ceilings, "plans_with_own_rank")
@@ -75,10 +87,11 @@ def test_a_hopeless_search_is_repeated_only_after_a_release_that_makes_room(spy)
     replica.grant("x", cpu=3, duration_ms=HOUR_MS)
     replica.submit(allocate("a", cpu=10, wait_ms=2 * HOUR_MS))
     elsewhere = replica.grant("x", disk=1)
+    replica.grant("x", cpu=1, duration_ms=1)
     searches = spy(planning, "earliest_start")
     replica.submit(elsewhere, first)
-    replica.grant("x", disk=1)
+    replica.grant("x", cpu=1, duration_ms=1)
     assert not searches.called
     replica.submit(second)
-    replica.grant("x", disk=1)
+    replica.grant("x", cpu=1, duration_ms=1)
     assert any(isinstance(event, Promised) for event in replica.last_events(object))

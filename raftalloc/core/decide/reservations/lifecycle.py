@@ -50,7 +50,7 @@ from raftalloc.core.placement.reservations import (
     window_capacity,
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
-from raftalloc.core.scheduler.backfill.planning import plan_starts_ahead
+from raftalloc.core.scheduler.backfill.planning import plan_all_lanes_ahead
 from raftalloc.core.scheduler.grants import ensure_quota
 from raftalloc.core.scheduler.order.overdue import overdue_slots
 from raftalloc.core.scheduler.reservations.booking.search import (
@@ -122,7 +122,7 @@ def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpro
         priority=command.priority,
         demand=known,
     )
-    return plan_starts_ahead(state, to_queued(state, request, Origin()))
+    return plan_all_lanes_ahead(state, to_queued(state, request, Origin()))
 
 
 def build_planner(

@@ -136,18 +136,29 @@ class QuotaForecast:
         self, row: int, column: int, others: Sequence[Charge], agent: Agent | None = None
     ) -> int:
         """Return the change in a subtree's usage, or in one agent's part of it."""
-        changes = self._changes_by_quota(column, others, agent)
         quotas = self._state.quotas
-        return sum(amount for leaf, amount in changes if quotas.in_subtree(leaf, row))
+        added = self._charges_by_quota(column, others, agent)
+        change = sum(amount for leaf, amount in added if quotas.in_subtree(leaf, row))
+        released = self._released_by_quota(column, agent)
+        if row not in quotas.child_rows:
+            return change - released.get(row, 0)
+        by_leaf = work.counted(released.items(), 2)
+        return change - sum(amount for leaf, amount in by_leaf if quotas.in_subtree(leaf, row))
 
-    def _changes_by_quota(
-        self, column: int, others: Sequence[Charge], agent: Agent | None = None
-    ) -> Iterator[tuple[int, int]]:
+    def _changes_by_quota(self, column: int, others: Sequence[Charge]) -> Iterator[tuple[int, int]]:
         """Yield `(quota row, change in usage)` for the releases and for `others`."""
+        for leaf, amount in work.counted(self._released_by_quota(column, None).items(), 2):
+            yield leaf, -amount
+        yield from self._charges_by_quota(column, others, None)
+
+    def _released_by_quota(self, column: int, agent: Agent | None) -> dict[int, int]:
         if (column, agent) not in self._released:
             self._released[column, agent] = self._sum_released(column, agent)
-        for leaf, amount in work.counted(self._released[column, agent].items(), 2):
-            yield leaf, -amount
+        return self._released[column, agent]
+
+    def _charges_by_quota(
+        self, column: int, others: Sequence[Charge], agent: Agent | None
+    ) -> Iterator[tuple[int, int]]:
         for other in work.counted(others, 2):
             if agent is None or agent.owns(self._state, other.agent_id, other.agent_type):
                 yield self._state.quotas.charged_row(other.agent_type), total_charged(other, column)
@@ -183,7 +194,8 @@ class QuotaForecast:
                     amount = dict(reservation.event.demand).get(state.kinds.names[column], 0)
                     amount += undrawn_models(state, reservation).get(column, 0)
                     totals[state.quotas.row(reservation.event.agent_type)] += amount
-        return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
+        (leaves,) = totals.nonzero()
+        return dict(zip(leaves.tolist(), totals[leaves].tolist(), strict=True))
 
     def _draws_returning(self, column: int) -> Column:
         """Return the awaited draws whose reservations do not keep a column charged."""
@@ -245,6 +257,16 @@ def bounded_quotas(state: State, agent_type: str) -> list[int]:
     ]
 
 
+def plans_under(state: State, plans: Iterable[PlannedStart], row: int) -> list[PlannedStart]:
+    """Return the plans that will be charged within a quota's subtree."""
+    quotas = state.quotas
+    return [
+        plan
+        for plan in work.counted(plans, 2)
+        if quotas.in_subtree(quotas.charged_row(state.payer_of(plan.event)), row)
+    ]
+
+
 def find_conflict(
     state: State, charge: Charge, plans: Sequence[PlannedStart], *, is_resize: bool = False
 ) -> tuple[PlannedStart, Shortfall] | None:
@@ -255,13 +277,13 @@ def find_conflict(
         return None
     # A resize leaves the number of allocations unchanged, so a second charge cancels its count.
     new = [charge, replace(charge, parts=(), members=-1)] if is_resize else [charge]
-    charges = [(plan, planned_charge(state, plan)) for plan in plans]
+    # A plan competes only if it is under the charge's highest bounded quota.
+    charges = [
+        (plan, planned_charge(state, plan)) for plan in plans_under(state, plans, bounded[-1])
+    ]
     for plan, planned in work.counted(charges):
         start_ms = plan.event.start_ms
-        # The two compete only if the plan is under the charge's highest bounded quota.
-        shares_quota = quotas.in_subtree(quotas.charged_row(planned.agent_type), bounded[-1])
-        ends_in_time = 0 < charge.until_ms <= start_ms
-        if not shares_quota or ends_in_time:
+        if 0 < charge.until_ms <= start_ms:
             continue
         others = [
             other_charge

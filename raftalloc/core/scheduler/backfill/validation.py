@@ -17,6 +17,7 @@ from raftalloc.core.model.events import Event, PromiseDropped, Queued
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.backfill.lane_scan import surplus_plans
 from raftalloc.core.scheduler.backfill.open_ended import free_once_released
 from raftalloc.core.scheduler.feasibility import (
     compile_pending,
@@ -67,6 +68,8 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     limit = max(KEPT_STARTS_MIN, 2 * state.queue.backfill_depth())
     if not state.rules.paced_planning or len(state.planned_starts.by_id) <= limit:
         return
+    if state.rules.backfill_lanes and not state.caches.new_plans:
+        return
     requests = state.queue.requests
     owners = [
         requests[request_id]
@@ -78,8 +81,10 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     request_ids = [owner.queued.request_id for owner in owners]
     slots = np.array([owner.slot for owner in owners])
     tiers = ranking.request_tiers(state, slots, np.array(request_ids))
-    for _, request_id in sorted(zip(tiers.tolist(), request_ids, strict=True))[limit:]:
-        yield PromiseDropped(request_id)
+    ranked_ids = [each for _, each in sorted(zip(tiers.tolist(), request_ids, strict=True))]
+    by_lane = state.rules.backfill_lanes
+    surplus = surplus_plans(state, ranked_ids, limit) if by_lane else ranked_ids[limit:]
+    yield from map(PromiseDropped, surplus)
 
 
 def _is_claim_in_progress(state: State, request_id: int) -> bool:

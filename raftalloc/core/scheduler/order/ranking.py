@@ -366,6 +366,22 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
         count -= len(tied)
 
 
+def heads_in_order(state: State, slots: SlotMask) -> Iterator[int]:
+    """Yield and clear the selected slots, by the own ranks of their heads. The caller may clear others."""
+    head_ids = state.queue.buckets.head
+    while np.count_nonzero(slots):
+        ordered = _sort_top_class(state, slots, head_ids)
+        if ordered is None:
+            (tied,) = _top_class(state, slots, head_ids)[1].nonzero()
+            work.spend(20 + len(tied) // 5)
+            ordered = tied[np.lexsort((head_ids[tied], slot_tiers(state, tied)))]
+        while len(ordered):
+            slots[ordered[0]] = False
+            yield ordered.item(0)
+            work.spend(len(ordered) // 200)
+            ordered = ordered[slots[ordered]]
+
+
 def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
     """Narrow a mask to the slots with the lowest share."""
     requesters = requester_numbers(state, slots)

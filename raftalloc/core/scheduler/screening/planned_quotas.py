@@ -16,6 +16,7 @@ from raftalloc.core.quota.checks import Charge, Shortfall
 from raftalloc.core.scheduler.backfill.planned_quota import (
     QuotaForecast,
     planned_charge,
+    plans_under,
     total_charged,
 )
 from raftalloc.core.scheduler.backfill.spare_access import binding_part_for_queue
@@ -30,7 +31,7 @@ from raftalloc.core.state.root import State
 def select_conflicting(state: State, options: Options, row: int, blocked: Mask) -> Mask:
     """Select the options that exceed a ceiling of the plans under a quota, or are already `blocked`."""
     exceeded = blocked.copy()
-    plans = _plans_under(state, row)
+    plans = _binding_plans(state, row)
     if not plans:
         return exceeded
     by_plans = ceilings.PlanCeilings(state, options.slots, plans, on_quota=True)
@@ -55,15 +56,10 @@ def select_conflicting(state: State, options: Options, row: int, blocked: Mask) 
     return exceeded
 
 
-def _plans_under(state: State, row: int) -> list[PlannedStart]:
+def _binding_plans(state: State, row: int) -> list[PlannedStart]:
     """Return the plans that keep some of a quota. Claims already count as its usage."""
-    quotas = state.quotas
-    plans = [
-        plan
-        for plan in work.counted(state.planned_starts.by_id.values(), 3)
-        if not plan.kind.is_claim
-        and quotas.in_subtree(quotas.charged_row(state.payer_of(plan.event)), row)
-    ]
+    plans = plans_under(state, state.planned_starts.by_id.values(), row)
+    plans = [plan for plan in plans if not plan.kind.is_claim]
     plans = ceilings.plans_with_own_rank(state, plans[: ceilings.PLANS_MAX])
     return [binding_part_for_queue(state, plan) for plan in plans]
 

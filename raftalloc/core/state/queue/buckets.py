@@ -61,7 +61,7 @@ NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
-    "agent", "has_start_needs", "needs_fleet", "members", "selector", "spender",
+    "agent", "has_start_needs", "needs_fleet", "members", "selector", "spender", "kind_set",
 )  # fmt: skip
 """The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
@@ -94,6 +94,12 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
     )
+
+
+def has_plain_demand(queued: Queued) -> bool:
+    """Return whether the amounts and `_selector_key` alone decide where a request's members fit."""
+    terms = queued.terms
+    return terms.is_simple and not (terms.gang_layout or terms.card_range or queued.reservation_id)
 
 
 def _selector_key(queued: Queued) -> BucketKey:
@@ -217,6 +223,8 @@ class QueueBuckets:
         # Numbers in `_groups`, for `_selector_key` and `_spender_key`. Both are 0 for an empty key.
         self.selector = np.zeros(_SLOTS_MIN, np.int64)
         self.spender = np.zeros(_SLOTS_MIN, np.int64)
+        # A number in `_groups`, for the requested kinds and the form in which they are placed.
+        self.kind_set = np.zeros(_SLOTS_MIN, np.int64)
         self._groups = StringPool()
         self._types = StringPool()
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
@@ -520,6 +528,8 @@ class QueueBuckets:
         self.shortest_ms[slot] = NO_DURATION
         is_uniform_gang = queued.gang and not queued.terms.roles
         self.members[slot] = (queued.terms.gang_min or queued.count) if is_uniform_gang else 1
+        form = has_plain_demand(queued), queued.terms.unplaced
+        self.kind_set[slot] = self._number_of((*dict(queued.demand), *form))
         self.selector[slot] = self._number_of(_selector_key(queued))
         self.spender[slot] = self._number_of(self._spender_key(queued))
 
@@ -555,7 +565,7 @@ class QueueBuckets:
         self.candidate[slot] = _NO_CANDIDATE
         self._types.release(int(self.agent_type[slot]))
         self._types.sweep()
-        for numbers in (self.family, self.selector, self.spender):
+        for numbers in (self.family, self.selector, self.spender, self.kind_set):
             self._groups.release(numbers.item(slot))
         self._groups.sweep()
         for name in _ZEROED_ARRAYS:

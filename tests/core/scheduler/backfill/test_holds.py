@@ -19,7 +19,7 @@ from raftalloc.core.model.rejections import describe
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain
 from raftalloc.core.scheduler import admission
-from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.order import cursors, overdue
 from raftalloc.server.convert.responses import blocker_to_proto
 from tests.core.support.commands import allocate, node, quota, vector
@@ -112,7 +112,7 @@ def test_hold_on_quota_leaves_capacity_to_other_teams():
 
 
 def test_requests_that_cannot_be_planned_hide_no_others(monkeypatch):
-    monkeypatch.setattr(planning, "BUCKET_SCAN_MAX", 4)
+    monkeypatch.setattr(heads, "BUCKET_SCAN_MAX", 4)
     monkeypatch.setattr(overdue, "FAILURES_MAX", 4)
     stuck = [large(memory=amount) for amount in range(1, 9)]
     harness = new_harness(

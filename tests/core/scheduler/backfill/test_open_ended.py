@@ -120,7 +120,7 @@ def test_plan_that_starts_with_a_claim_does_not_count_on_its_victims():
     harness.submit(allocate("victim", priority=LOW, cpu=8))
     harness.submit(allocate("timed", priority=LOW, cpu=2, duration_ms=MINUTE))
     harness.submit(allocate("preemptor", priority=CRITICAL, cpu=7, wait_ms=DAY))
-    harness.submit(allocate("waiter", priority=LOW, cpu=1, wait_ms=DAY))
+    harness.submit(allocate("waiter", priority=LOW, cpu=1, db_connections=1, wait_ms=DAY))
     harness.submit(allocate("overtaker", priority=LOW, db_connections=1))
     claim, plan = harness.events(Promised)
     assert plan.start_ms == claim.start_ms

@@ -17,7 +17,7 @@ def test_short_grant_beside_a_hold_on_a_provider(duration_ms, searches):
     harness = Harness(node("a", cpu=8), *providers)
     harness.submit(allocate(db_connections=1, priority=LOW))
     harness.submit(allocate(db_connections=1, priority=LOW, duration_ms=duration_ms))
-    harness.submit(allocate(db_connections=2, priority=HIGH, wait_ms=DAY))
+    harness.submit(allocate(db_connections=2, api_quota=1, priority=HIGH, wait_ms=DAY))
     short = allocate(cpu=1, api_quota=1, duration_ms=MINUTE)
     harness.submit(short)
     assert harness.last_events(Promised)

@@ -101,7 +101,7 @@ def _start(
     if isinstance(plan, DrawPlan) and plan.unreserved and state.queue.requests:
         # The unreserved kinds come from the fleet, where they may overtake pending requests. Give those
         # their planned starts first, and then plan the draw again around them.
-        yield from planning.plan_starts_ahead(state, queued)
+        yield from planning.plan_all_lanes_ahead(state, queued)
         plan = plan_in_turn(state, members)
     if isinstance(plan, DrawPlan):
         yield from _grant(state, queued, plan, started, waited_ms)

@@ -132,7 +132,7 @@ def draw_new(
     while draw := next(draws, None):
         if draw.plan.unreserved and state.queue.requests and not has_planned_ahead:
             # The unreserved kinds may overtake pending requests. Plan their starts, and try again.
-            yield from planning.plan_starts_ahead(state, queued)
+            yield from planning.plan_all_lanes_ahead(state, queued)
             has_planned_ahead = True
             members = queued.count - started
             draws = plan_new_draws(state, queued, members, is_last_resort=is_last_resort)
@@ -148,7 +148,7 @@ def start_pending(
     """Grant the next start of a sharer's request that has unreserved kinds. Return the members started."""
     queued = pending.queued
     draw = _plan_in_turn(state, group, queued)
-    if draw and (plan_events := planning.plan_starts_ahead(state, queued)):
+    if draw and (plan_events := planning.plan_all_lanes_ahead(state, queued)):
         yield from plan_events
         draw = _plan_in_turn(state, group, queued)
     if draw is None:
