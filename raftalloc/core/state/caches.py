@@ -105,6 +105,8 @@ class Caches:
         backfill_key: The versions of the queue and the plans, and the queue settings, when backfill last
             found that no request needed a new plan. It skips its scan while these and the fair shares
             are unchanged. Dropped when a pool or tenant changes.
+        precedence_keys: By quota row, the plans and order under which screening last found buckets blocked
+            by its plans. Dropped when that quota is screened again.
         weights_version: The fleet version for which the `best_fit` weights were checked, or -1 to force
             a check. Any other fleet version causes one too.
         dequeued_ms: When a request last left the queue. It only helps to choose between the fast and slow paths.
@@ -124,6 +126,7 @@ class Caches:
     unplannable: dict[int, None] = field(default_factory=dict)
     new_plans: dict[int, None] = field(default_factory=dict)
     backfill_key: tuple[object, ...] | None = None
+    precedence_keys: dict[int, object] = field(default_factory=dict)
     weights_version: int = 0
     dequeued_ms: int = 0
     named_types: dict[str, None] | None = None

@@ -60,7 +60,7 @@ def number_lanes(state: State, groups: list[Column], *, merges_quotas: bool = Fa
     With `merges_quotas`, the lanes of different quotas get one number.
     """
     lanes = np.zeros(len(state.queue.buckets.status), np.int64)
-    kept_quotas = _kept_quotas(state)
+    kept_quotas = _kept_quotas(state, np.concatenate(groups))
     for number, slots in enumerate(groups, 1):
         quotas = _nearest_of(state, slots, kept_quotas)
         if merges_quotas:
@@ -69,15 +69,21 @@ def number_lanes(state: State, groups: list[Column], *, merges_quotas: bool = Fa
     return lanes
 
 
-def _kept_quotas(state: State) -> list[int]:
-    """Return the bounded quotas that the owners of plans are waiting for."""
-    rows: list[int] = []
-    for request_id in work.counted(state.planned_starts.by_id, 5):
-        owner = state.queue.requests[request_id].queued
-        unknown = [row for row in bounded_quotas(state, owner.agent_type) if row not in rows]
-        if unknown:
-            rows += [row for row in nearest_blocking_quotas(state, owner) if row in unknown]
-    return rows
+def _kept_quotas(state: State, slots: Column) -> list[int]:
+    """Return the bounded quotas above these buckets that the owners of plans are waiting for."""
+    owners = [state.queue.requests[each].queued for each in state.planned_starts.by_id]
+    bounded = [bounded_quotas(state, owner.agent_type) for owner in work.counted(owners, 5)]
+    if not any(bounded):
+        return []
+    # A quota above all of the buckets, or none, does not tell them apart.
+    counts = np.bincount(
+        quota_paths(state, slots).ravel() + 1, minlength=len(state.quotas.parents) + 1
+    )
+    kept: list[int] = []
+    for owner, rows in zip(owners, bounded, strict=True):
+        if unknown := [row for row in rows if row not in kept and 0 < counts[row + 1] < len(slots)]:
+            kept += [row for row in nearest_blocking_quotas(state, owner) if row in unknown]
+    return kept
 
 
 def _nearest_of(state: State, slots: Column, quota_rows: list[int]) -> Column | int:

@@ -271,7 +271,6 @@ def find_conflict(
     state: State, charge: Charge, plans: Sequence[PlannedStart], *, is_resize: bool = False
 ) -> tuple[PlannedStart, Shortfall] | None:
     """Return the first of `plans` that a charge would leave short of quota, and the rule."""
-    quotas = state.quotas
     bounded = bounded_quotas(state, charge.agent_type)
     if not bounded:
         return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.backfill.planned_quota import plans_under
 from raftalloc.core.scheduler.backfill.precedence import may_pass
 from raftalloc.core.scheduler.backfill.spare_access import may_use_spare_kinds, without_spare_kinds
 from raftalloc.core.scheduler.order.ranking import QueueRank, outranks_wait
@@ -77,16 +78,19 @@ class ProtectedStarts:
             or not outranks_wait(state, queued, wait.priority)
         ]
 
-    def without_claims(self) -> list[PlannedStart]:
+    def without_claims(self, quota_row: int = -1) -> list[PlannedStart]:
         """Return the protected starts whose quota and topology rules must be respected too.
 
         Claims are left out, because the quota and topology checks count them separately. So are the
-        plans that the request `may_pass`.
+        plans that the request `may_pass`, and those outside `quota_row` if it is given.
         """
         state = self._state
+        plans = [*state.planned_starts.by_id.values(), *self._extra_starts]
+        if quota_row >= 0:
+            plans = plans_under(state, plans, quota_row)
         return [
             self._binding_part(plan)
-            for plan in (*state.planned_starts.by_id.values(), *self._extra_starts)
+            for plan in plans
             if not plan.kind.is_claim
             and self.includes(plan)
             and not may_pass(state, self._queued, plan)

@@ -56,6 +56,7 @@ from raftalloc.core.scheduler.backfill.planned_quota import (
     QuotaForecast,
     active_charges,
     bounded_quotas,
+    plans_under,
 )
 from raftalloc.core.scheduler.backfill.planned_topology import repelling_rules
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts, planned_starts_ahead
@@ -571,6 +572,8 @@ class _Search:
             return True
         state = self._state
         charge = build_charge(option, demand, members or required_members(state, option), end_ms)
+        if plans and (bounded := bounded_quotas(state, option.agent_type)):
+            plans = tuple(plans_under(state, plans, bounded[-1]))
         starts = (max(start_ms, plan.event.start_ms) for plan in plans)
         draws = self._capacity.awaited_draws
         return all(

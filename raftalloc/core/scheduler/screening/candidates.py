@@ -35,6 +35,7 @@ from raftalloc.core.state.queue.buckets import (
     PROVIDER,
     QUOTA,
     QUOTA_KEPT,
+    UNKNOWN,
     SlotMask,
 )
 from raftalloc.core.state.root import State
@@ -61,7 +62,10 @@ class Candidates:
         self._is_frozen = ranking.depends_on_blocked_slots(state)
         self.mask: SlotMask = slots & woken_slots(state, everything=self._is_frozen)
         asleep = slots & ~self.mask
+        keys = self._skip_unchanged_quotas()
         self._screen_by_blockers()
+        if keys:
+            state.caches.precedence_keys = keys
         self._screen_by_nodes(asleep)
 
     def screen_after_failure(self, demand: Demand, blocker: Blocked, keep: Collection[int]) -> None:
@@ -78,6 +82,22 @@ class Candidates:
         if limit != _PROVIDERS:
             slots = slots[(quota_paths(self._state, slots) == limit).any(axis=0)]
         self._screen(limit, slots)
+
+    def _skip_unchanged_quotas(self) -> dict[int, object]:
+        """Let the `QUOTA_KEPT` buckets sleep on if the same plans still bind them. Return the new keys."""
+        state = self._state
+        buckets = self._buckets
+        if not state.freed.plans or state.freed.everything or self._is_frozen:
+            return {}
+        is_kept = self.mask & (buckets.status == QUOTA_KEPT)
+        if not np.count_nonzero(is_kept):
+            return {}
+        (slots,) = (is_kept & ~buckets.unblocked_by_quotas(state.freed.quotas)).nonzero()
+        keys = planned_quotas.precedence_keys(state, slots) if len(slots) else {}
+        for row, key in keys.items():
+            if state.caches.precedence_keys.get(row) == key:
+                self.mask[slots[buckets.quota_row[slots] == row]] = False
+        return keys
 
     def _screen_by_blockers(self) -> None:
         """Screen each woken bucket against the providers or quota that it has recorded."""
@@ -97,7 +117,10 @@ class Candidates:
 
     def _screen(self, limit: int, slots: Column) -> None:
         state = self._state
+        state.caches.precedence_keys.pop(limit, None)
         slots = self._screenable(slots)
+        # A bucket that passes must not keep a blocker that no longer holds.
+        self._buckets.block(slots[self._buckets.status[slots] == QUOTA_KEPT], UNKNOWN, -1)
         if not len(slots):
             return
         if limit == _PROVIDERS:

@@ -56,6 +56,29 @@ def select_conflicting(state: State, options: Options, row: int, blocked: Mask) 
     return exceeded
 
 
+def precedence_keys(state: State, slots: Column) -> dict[int, object]:
+    """Describe which plans bind which of some `QUOTA_KEPT` buckets, with one key for each of their quotas.
+
+    Most changes of order leave most keys the same, and those quotas need no new screening.
+    """
+    quotas = state.quotas
+    plans = ceilings.plans_with_own_rank(state, list(state.planned_starts.by_id.values()))
+    if not plans:
+        return {}
+    binds = ceilings.PlanCeilings(state, slots, plans, on_quota=True).binds
+    rows = state.queue.buckets.quota_row[slots]
+    lines_by_row: dict[int, list[int]] = {row: [] for row in rows.tolist()}
+    for line, plan in enumerate(work.counted(plans, 3)):
+        for row in quotas.chain(quotas.charged_row(state.payer_of(plan.event))):
+            lines_by_row.get(row, []).append(line)
+    keys: dict[int, object] = {}
+    for row, lines in work.counted(lines_by_row.items(), 10 + len(slots) // 100):
+        (positions,) = (rows == row).nonzero()
+        bound = binds.take(lines, axis=0).take(positions, axis=1)
+        keys[row] = [plans[line] for line in lines], slots[positions].tobytes(), bound.tobytes()
+    return keys
+
+
 def _binding_plans(state: State, row: int) -> list[PlannedStart]:
     """Return the plans that keep some of a quota. Claims already count as its usage."""
     plans = plans_under(state, state.planned_starts.by_id.values(), row)
