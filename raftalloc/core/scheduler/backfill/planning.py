@@ -21,7 +21,8 @@ only if its duration is at most an hour.
   load is unknown.
 - After a failed search (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
-- Once a second's searches are used up (`SearchBudget`), only overdue requests are planned until the next.
+- Once a second's searches are used up (`SearchBudget`), only overdue requests are planned until the next,
+  and those of a shape that has had no search.
 
 Plans cover quota only with the rule `planned_quota`, and requests become overdue only with
 `overdue_holds`. With `firm_claims`, a preemptor that has a claim yields to none of these plans, and

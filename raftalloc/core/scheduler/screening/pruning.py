@@ -1,4 +1,4 @@
-"""Rule out many queue buckets at once, so that an admission pass need not try each of them.
+"""Rule out buckets that differ only in size, with a few trial placements.
 
 Pruning never changes a decision. It removes only buckets that an attempt would find blocked. It tests a
 *group*, a part of a bucket family, at once: first all the family's candidates, then halves of those,
