@@ -250,7 +250,9 @@ class _Contest:
             terms = replace(queued.terms, gang_min=0)
             queued = replace(queued, request_id=state.next_id, count=members, terms=terms)
         plans = [
-            each for each in planning.plan_starts_ahead(state, queued) if isinstance(each, Promised)
+            each
+            for each in planning.plan_all_lanes_ahead(state, queued)
+            if isinstance(each, Promised)
         ]
         owners = [*state.planned_starts.by_id, *(each.request_id for each in plans)]
         if not owners:

@@ -34,7 +34,7 @@ def disable_screening(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", heavy_after_first(range(len(SETTINGS) * campaign(short=2, long=20)))
+    "seed", heavy_after_first(range(1, 1 + len(SETTINGS) * campaign(short=2, long=20)))
 )
 def test_screening_changes_no_event(seed, monkeypatch):
     screened = ScarceCluster(Harness(replicas=None), seed).run(steps=30)

@@ -81,7 +81,7 @@ def plan_starts_ahead(
 def plan_all_lanes_ahead(
     state: State, queued: Queued, *, skipped_id: int = 0
 ) -> list[Promised | Unpromised]:
-    """Like `plan_starts_ahead`, for a draw, resize or booking, whose suppliers `queued` does not describe.
+    """Like `plan_starts_ahead`, if `queued` does not describe the suppliers, as for a draw or a resize.
 
     The request `skipped_id` gets no new plan.
     """

@@ -143,7 +143,10 @@ def earliest_start(
 
 
 def known_start(
-    forecast: ReleaseForecast, pending: PendingRequest, extra_starts: EarlierStarts, before_ms: int
+    forecast: ReleaseForecast,
+    pending: PendingRequest,
+    extra_starts: EarlierStarts,
+    before_ms: int = _NEVER_MS,
 ) -> Start | None:
     """Find a request's earliest start that depends only on known end times, if it precedes `before_ms`."""
     state = forecast.state
