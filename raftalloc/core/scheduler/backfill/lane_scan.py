@@ -55,7 +55,9 @@ class LaneScan:
         if not state.queue.backfill_depth():
             return
         searchable = self._searchable_slots()
-        if not np.count_nonzero(searchable):
+        head_ids = work.counted(state.queue.buckets.head[searchable].tolist(), 2)
+        own_id = self._turn_owner.request_id
+        if not any(each != own_id and heads.needs_plan(state, each) for each in head_ids):
             return
         groups = [each for each in self._competitors.groups if np.count_nonzero(searchable[each])]
         if not groups:
@@ -70,27 +72,31 @@ class LaneScan:
         state = self._state
         buckets = state.queue.buckets
         work.spend(20 + len(buckets.status) // 100)
-        slots = buckets.plannable_slots() & (buckets.next_plan_ms <= state.now_ms)
+        slots = buckets.plannable_slots()
+        lowest_priority = state.queue.search_budget.lowest_priority(state.now_ms)
+        if lowest_priority > LOW:
+            has_budget = buckets.priority >= lowest_priority
+            slots = _without_any_search(state, slots & ~has_budget) | (slots & has_budget)
+            if not np.count_nonzero(slots):
+                return slots
+        slots &= buckets.next_plan_ms <= state.now_ms
         if not self._turn_owner.behind:
             pending = state.queue.requests.get(self._turn_owner.request_id)
             own_class = ranking.priority_class(state, self._turn_owner.priority, pending)
             slots &= ranking.slot_classes(state) >= own_class
-        lowest_priority = state.queue.search_budget.lowest_priority(state.now_ms)
-        if lowest_priority > LOW:
-            slots &= (buckets.priority >= lowest_priority) | _without_any_search(state)
         return slots
 
 
-def _without_any_search(state: State) -> SlotMask:
-    """Select the shapes that have neither a plan nor a failed search, since others used up the budget."""
+def _without_any_search(state: State, slots: SlotMask) -> SlotMask:
+    """Narrow a mask to the shapes that have neither a plan nor a failed search, if a few others have."""
     buckets = state.queue.buckets
-    has_searched = buckets.next_plan_ms > state.now_ms
-    has_searched[[state.queue.requests[each].slot for each in state.planned_starts.by_id]] = True
-    shapes = buckets.kind_set << 32 | buckets.selector
-    searched_shapes = dict.fromkeys(shapes[has_searched].tolist())
+    searched = [state.queue.requests[each].slot for each in state.planned_starts.by_id]
+    searched += (buckets.next_plan_ms > state.now_ms).nonzero()[0].tolist()
+    searched_shapes = dict.fromkeys(map(buckets.shape.item, searched))
     if not 0 < len(searched_shapes) < SEARCHES_PER_SECOND:
-        return np.zeros(len(shapes), np.bool_)
-    slots: SlotMask = np.logical_and.reduce([shapes != shape for shape in searched_shapes])
+        return np.zeros(len(slots), np.bool_)
+    for shape in searched_shapes:
+        slots &= buckets.shape != shape
     return slots
 
 

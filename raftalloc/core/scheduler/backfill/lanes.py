@@ -42,7 +42,7 @@ def split_by_shape(state: State, slots: Column) -> tuple[list[Column], bool]:
 
 
 def _split(slots: Column, keys: Column) -> list[Column]:
-    groups = []
+    groups: list[Column] = []
     while len(slots):
         work.spend(5 + len(slots) // 100)
         is_other = keys != keys[0]
@@ -72,15 +72,17 @@ def number_lanes(state: State, groups: list[Column], *, merges_quotas: bool = Fa
 def _kept_quotas(state: State, slots: Column) -> list[int]:
     """Return the bounded quotas above these buckets that the owners of plans are waiting for."""
     owners = [state.queue.requests[each].queued for each in state.planned_starts.by_id]
-    bounded = [bounded_quotas(state, owner.agent_type) for owner in work.counted(owners, 5)]
-    if not any(bounded):
+    agent_types = dict.fromkeys(owner.agent_type for owner in owners)
+    bounded = {name: bounded_quotas(state, name) for name in work.counted(agent_types, 5)}
+    if not any(bounded.values()):
         return []
     # A quota above all of the buckets, or none, does not tell them apart.
     counts = np.bincount(
         quota_paths(state, slots).ravel() + 1, minlength=len(state.quotas.parents) + 1
     )
     kept: list[int] = []
-    for owner, rows in zip(owners, bounded, strict=True):
+    for owner in owners:
+        rows = bounded[owner.agent_type]
         if unknown := [row for row in rows if row not in kept and 0 < counts[row + 1] < len(slots)]:
             kept += [row for row in nearest_blocking_quotas(state, owner) if row in unknown]
     return kept

@@ -61,11 +61,12 @@ class Candidates:
         self._screened_limits: dict[int, None] = {}
         self._is_frozen = ranking.depends_on_blocked_slots(state)
         self.mask: SlotMask = slots & woken_slots(state, everything=self._is_frozen)
-        asleep = slots & ~self.mask
-        keys = self._skip_unchanged_quotas()
-        self._screen_by_blockers()
-        if keys:
-            state.caches.precedence_keys = keys
+        asleep = slots
+        if np.count_nonzero(self.mask):
+            asleep = slots & ~self.mask
+            keys = self._skip_unchanged_quotas()
+            self._screen_by_blockers()
+            state.caches.precedence_keys = keys or state.caches.precedence_keys
         self._screen_by_nodes(asleep)
 
     def screen_after_failure(self, demand: Demand, blocker: Blocked, keep: Collection[int]) -> None:
@@ -103,8 +104,6 @@ class Candidates:
         """Screen each woken bucket against the providers or quota that it has recorded."""
         buckets = self._buckets
         (slots,) = self.mask.nonzero()
-        if not len(slots):
-            return
         limits = buckets.quota_row[slots]
         status = buckets.status[slots]
         has_limit = (status == PROVIDER) | (status == QUOTA) | (status == QUOTA_KEPT)

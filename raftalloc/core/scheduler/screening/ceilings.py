@@ -122,8 +122,9 @@ class PlanCeilings:
         ceilings = free[:, None]
         if kept:
             ceilings = ceilings - np.array(list(kept.values())).T @ self._binding(list(kept))
-        exceeded: Mask = (needs > np.maximum(ceilings, 0)).any(axis=0)
-        return exceeded & self.reaches[starting]
+        exceeded: Mask = np.logical_or.reduce(needs > np.maximum(ceilings, 0))
+        exceeded &= self.reaches[starting]
+        return exceeded
 
     def _binding(self, lines: list[int]) -> Mask:
         return self.binds.take(lines, axis=0)

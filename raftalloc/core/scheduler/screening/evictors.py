@@ -61,7 +61,7 @@ class Evictors:
         needs = buckets.amounts(self._slots, len(self._state.kinds)) * buckets.members[self._slots]
         has_nominal = np.zeros(self._paths.shape, np.bool_)
         is_over = has_nominal.copy()
-        for column in work.counted(needs.any(axis=1).nonzero()[0].tolist(), 20):
+        for column in work.counted(np.flatnonzero(needs.any(axis=1)).tolist(), 20):
             nominal = lending.quota[self._paths, column]
             counts = (nominal != 0) & (needs[column] > 0)
             has_nominal |= counts

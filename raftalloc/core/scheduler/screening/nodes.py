@@ -93,7 +93,7 @@ class NodeScreen:
         if fleet.throttled:
             is_open &= ~fleet.is_throttled[rows, None] | (buckets.priority[self._slots] >= CRITICAL)
         fits &= is_open | self._needs_no_node
-        return fits, fits.any(axis=1).nonzero()[0].tolist()
+        return fits, np.flatnonzero(fits.any(axis=1)).tolist()
 
     def _has_closed_nodes(self) -> bool:
         """Return whether a node with enough free capacity may refuse some bucket."""

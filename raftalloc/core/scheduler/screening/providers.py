@@ -22,7 +22,7 @@ def select_unsupplied(state: State, slots: Column, *, looks_ahead: bool) -> Mask
     options = Options(state, slots)
     selectors = Selectors(state, options.slots)
     is_short = np.zeros(len(options.slots), np.bool_)
-    for column in options.amounts.any(axis=1).nonzero()[0].tolist():
+    for column in np.flatnonzero(options.amounts.any(axis=1)).tolist():
         if state.kinds.scope(state.kinds.names[column]) == NODE:
             continue
         users_by_row = selectors.providers(column)

@@ -61,7 +61,7 @@ NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
-    "agent", "has_start_needs", "needs_fleet", "members", "selector", "spender", "kind_set",
+    "agent", "has_start_needs", "needs_fleet", "members", "selector", "spender", "kind_set", "shape",
 )  # fmt: skip
 """The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
@@ -225,6 +225,7 @@ class QueueBuckets:
         self.spender = np.zeros(_SLOTS_MIN, np.int64)
         # A number in `_groups`, for the requested kinds and the form in which they are placed.
         self.kind_set = np.zeros(_SLOTS_MIN, np.int64)
+        self.shape = np.zeros(_SLOTS_MIN, np.int64)  # `kind_set` and `selector` as one number.
         self._groups = StringPool()
         self._types = StringPool()
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
@@ -531,6 +532,7 @@ class QueueBuckets:
         form = has_plain_demand(queued), queued.terms.unplaced
         self.kind_set[slot] = self._number_of((*dict(queued.demand), *form))
         self.selector[slot] = self._number_of(_selector_key(queued))
+        self.shape[slot] = self.kind_set.item(slot) << 32 | self.selector.item(slot)
         self.spender[slot] = self._number_of(self._spender_key(queued))
 
     def _spender_key(self, queued: Queued) -> BucketKey:
