@@ -59,6 +59,7 @@ class Candidates:
         self._buckets = state.queue.buckets
         self._cursors = cursors
         self._screened_limits: dict[int, None] = {}
+        self._plans_version = state.planned_starts.version
         self._is_frozen = ranking.depends_on_blocked_slots(state)
         self.mask: SlotMask = slots & woken_slots(state, everything=self._is_frozen)
         asleep = slots
@@ -71,18 +72,27 @@ class Candidates:
 
     def screen_after_failure(self, demand: Demand, blocker: Blocked, keep: Collection[int]) -> None:
         """Screen the candidates against the providers or quota that may have blocked an attempt."""
+        plans_version = self._state.planned_starts.version
+        if plans_version != self._plans_version and self._looks_ahead and not self._is_frozen:
+            # An earlier attempt made plans that then blocked it, and they may block the rest.
+            self._plans_version = plans_version
+            self._screened_limits.clear()
+            self._screen_by_all_nodes(self._remaining(keep))
         if blocker.reason != QUOTA and not demand.provider_parts:
             return
         limit = blocker.quota_row if blocker.reason == QUOTA else _PROVIDERS
         if limit in self._screened_limits:
             return
         self._screened_limits[limit] = None
-        selected = self.mask & (self._buckets.status != DRAW)
-        selected[list(keep)] = False
-        (slots,) = selected.nonzero()
+        slots = self._remaining(keep)
         if limit != _PROVIDERS:
             slots = slots[(quota_paths(self._state, slots) == limit).any(axis=0)]
         self._screen(limit, slots)
+
+    def _remaining(self, keep: Collection[int]) -> Column:
+        selected = self.mask & (self._buckets.status != DRAW)
+        selected[list(keep)] = False
+        return np.flatnonzero(selected)
 
     def _skip_unchanged_quotas(self) -> dict[int, object]:
         """Let the `QUOTA_KEPT` buckets sleep on if the same plans still bind them. Return the new keys."""
@@ -145,18 +155,22 @@ class Candidates:
         """Screen the woken buckets against all nodes, and add those that a freed node may serve."""
         state = self._state
         fleet = state.fleet
-        screen = FrozenNodeScreen if self._is_frozen else NodeScreen
-        (woken,) = self.mask.nonzero()
-        if len(woken):
-            (nodes,) = (fleet.is_ready & fleet.is_node).nonzero()
-            passes = screen(state, woken).select_placeable(nodes)
-            # The screen covers only the primary demand, and an alternative may be smaller.
-            passes |= self._buckets.has_alternatives[woken] != 0
-            self._block(woken[~passes], CAPACITY, -1)
+        self._screen_by_all_nodes(self.mask.nonzero()[0])
         (waiting,) = (asleep & (self._buckets.status == CAPACITY)).nonzero()
         freed_nodes = list(filter(fleet.is_node.item, state.freed.rows))
         if len(waiting) and freed_nodes:
-            self.mask[waiting] = screen(state, waiting).select_placeable(np.array(freed_nodes))
+            self.mask[waiting] = NodeScreen(state, waiting).select_placeable(np.array(freed_nodes))
+
+    def _screen_by_all_nodes(self, slots: Column) -> None:
+        if not len(slots):
+            return
+        fleet = self._state.fleet
+        screen = FrozenNodeScreen if self._is_frozen else NodeScreen
+        (nodes,) = (fleet.is_ready & fleet.is_node).nonzero()
+        passes = screen(self._state, slots).select_placeable(nodes)
+        # The screen covers only the primary demand, and an alternative may be smaller.
+        passes |= self._buckets.has_alternatives[slots] != 0
+        self._block(slots[~passes], CAPACITY, -1)
 
     def _block(self, slots: Column, status: int, quota_row: int) -> None:
         self._buckets.block(slots, status, quota_row)

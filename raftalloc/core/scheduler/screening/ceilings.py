@@ -26,7 +26,7 @@ from raftalloc.core.state.reservations.table import DISTANT_MS
 from raftalloc.core.state.root import State
 
 PLANS_MAX = 48
-"""Plans that give ceilings on one provider or quota."""
+"""Plans that give ceilings on one node, provider or quota."""
 RESERVATIONS_MAX = 8
 """Reservations that give ceilings on one supplier."""
 

@@ -22,14 +22,13 @@ NODES_PER_STEP = 64
 """Nodes that are compared with the buckets at once."""
 COMMITTED_NODES_MAX = 64
 """Once the ceilings of this many nodes have been checked, the rest are judged by their free capacity."""
-PLANS_MAX = 8
-"""Plans that give ceilings on one node."""
 
 
 class NodeScreen:
     """The screen for some buckets. Valid only while the state is unchanged."""
 
     _ceilings = ceilings.PlanCeilings
+    _plans_max = ceilings.PLANS_MAX
 
     def __init__(self, state: State, slots: Column) -> None:
         self._state = state
@@ -126,7 +125,7 @@ class NodeScreen:
     def _plans_on(self, row: int) -> list[PlannedStart]:
         state = self._state
         plans = state.planned_starts.on_supplier(state.fleet.ids[row])
-        return ceilings.plans_with_own_rank(state, plans[:PLANS_MAX])
+        return ceilings.plans_with_own_rank(state, plans[: self._plans_max])
 
 
 class FrozenNodeScreen(NodeScreen):
@@ -136,6 +135,7 @@ class FrozenNodeScreen(NodeScreen):
     """
 
     _ceilings = ceilings.PrefixCeilings
+    _plans_max = 8
 
     def _has_closed_nodes(self) -> bool:
         return False
