@@ -55,8 +55,10 @@ def test_five_agents_fit_under_the_rate_limit_without_a_warning(main, caplog):
     policies = "policies: {throttling: {api_rate_limit: 1000}}"
     main.with_name("allocation_policies.yaml").write_text(policies)
     with SyncResourceManager(config_path=main) as manager:
-        for number in range(5):
-            assert manager.acquire(cpu=4, api_quota=1000, agent_id=f"agent{number}")
+        held = [
+            manager.acquire(cpu=4, api_quota=1000, agent_id=f"agent{number}") for number in range(5)
+        ]
+        assert all(held)
     assert [each.message for each in caplog.records if each.levelname == "WARNING"] == []
 
 

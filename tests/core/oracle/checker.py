@@ -215,7 +215,7 @@ class Oracle:
             admission.check_end_time(world, event, source)
             if event.request_id not in world.plans or not world.plans[event.request_id].held:
                 turn = pending and preemption.earliest_turn(world, pending)
-                planned_starts.check_head_protected(world, turn.queued if turn else source)
+                planned_starts.check_head_protected(world, turn.queued if turn else source, event)
                 if turn:
                     self._check_order(turn)
         self.gang_members_left -= 1

@@ -5,7 +5,7 @@ from math import inf
 from operator import attrgetter
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.events import Promised, Queued, Unpromised
+from raftalloc.core.model.events import Granted, Promised, Queued, Unpromised
 from tests.core.oracle import admission
 from tests.core.oracle.reference import (
     PROVIDER_BASES,
@@ -88,8 +88,8 @@ def check_failed_search(world: World, event: Unpromised) -> None:
         assert earliest_start(world, pending.queued) is None, "a possible start was missed"
 
 
-def check_head_protected(world: World, source: admission.Source) -> None:
-    """The first request of the queue is not overtaken without a plan, if one is possible."""
+def check_head_protected(world: World, source: admission.Source, grant: Granted) -> None:
+    """A grant overtakes the first request of the queue without a plan only if it does not delay it."""
     heads = [each for each in world.bucket_heads().values() if not each.queued.reservation_id]
     if world.queue.backfill == commands.GREEDY or not heads:
         return
@@ -101,7 +101,10 @@ def check_head_protected(world: World, source: admission.Source) -> None:
         and world.is_ahead(head, admission.as_pending(world, source))
         and _depends_only_on_capacity(world, head.queued)
     ):
-        assert earliest_start(world, head.queued) is None, f"{head.queued} was overtaken"
+        start_ms = earliest_start(world, head.queued) or inf
+        live = world.live | {grant.allocation_id: Live(grant, 0, grant.ends_ms)}
+        new_start_ms = earliest_start(world.variant(live=live), head.queued) or inf
+        assert new_start_ms <= start_ms, f"{head.queued} was delayed"
 
 
 def _depends_only_on_capacity(world: World, queued: Queued) -> bool:

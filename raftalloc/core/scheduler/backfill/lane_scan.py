@@ -13,7 +13,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.commands import LOW
+from raftalloc.core.model.commands import EASY, LOW
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill import heads, lanes
 from raftalloc.core.scheduler.backfill.competitors import Competitors, footprint_of
@@ -62,7 +62,12 @@ class LaneScan:
         groups = [each for each in self._competitors.groups if np.count_nonzero(searchable[each])]
         if not groups:
             return
-        for slot in _Walk(state, self._turn_owner, lanes.number_lanes(state, groups)):
+        lane_numbers = lanes.number_lanes(state, groups)
+        if (
+            state.queue.settings.backfill == EASY
+        ):  # It protects one request, whatever that waits for.
+            lane_numbers = np.minimum(lane_numbers, 1)
+        for slot in _Walk(state, self._turn_owner, lane_numbers):
             head = state.queue.requests[state.queue.buckets.head.item(slot)].queued
             if searchable[slot] and heads.may_search(state, head, new_starts, self._turn_owner):
                 yield head
