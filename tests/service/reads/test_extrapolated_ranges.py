@@ -75,7 +75,7 @@ def test_no_range_without_similar_starts_or_beyond_the_wait(log, changes):
 
 
 def test_range_ends_by_the_planned_start(log):
-    log.at(108, node("small", cpu=1))
+    log.at(108, node("n", cpu=1001))
     request_id = submit(log)
     submit(log, demand=(("cpu", 1),), priority=LOW)
     planned_ms = log.state.planned_starts.by_id[request_id].event.start_ms
