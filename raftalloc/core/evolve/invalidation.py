@@ -468,6 +468,7 @@ def on_priority_changed(state: State) -> None:
 
 def on_queue_settings_changed(state: State) -> None:
     state.caches.unplannable.clear()  # The settings decide what a request may await.
+    state.queue.buckets.clear_forecast_blockers()  # The grace period decides where ends are imposed.
     _wake_agent_limits(state)
     state.quotas.needs_overrun_check = True
     on_shares_changed(state)

@@ -68,6 +68,20 @@ def test_a_request_whose_imposed_end_precedes_a_plan_may_use_the_planned_quota()
     assert open_ended in harness.values(Granted, "request_id")
 
 
+def test_a_shorter_grace_period_wakes_a_request_that_can_then_get_an_imposed_end():
+    settings = commands.SetQueue(grace_ms=30 * MINUTE)
+    harness = Harness(node("n1", cpu=20, disk=1), quota("a", cpu=8), settings)
+    harness.submit(allocate(cpu=6, duration_ms=HOUR))
+    harness.submit(reserve("b", disk=1, start_ms=20 * MINUTE, duration_ms=HOUR))
+    harness.submit(allocate(cpu=8, priority=commands.HIGH, duration_ms=HOUR, wait_ms=DAY))
+    waiter = harness.submit(allocate(cpu=2, wait_ms=DAY)).subject
+    for min_run_ms in (1, 2, 3):  # Each causes a pass, which fills the caches.
+        harness.submit(commands.SetQueue(min_run_ms=min_run_ms))
+    assert waiter in harness.state.queue.requests
+    harness.submit(commands.SetQueue(grace_ms=MINUTE))
+    assert waiter in harness.values(Granted, "request_id")
+
+
 def fill_planned_node(harness: Harness) -> None:
     """Leave 4 of 8 cores free, and plan all 8 for ten minutes from now."""
     harness.submit(allocate("x", cpu=4, duration_ms=10 * MINUTE))

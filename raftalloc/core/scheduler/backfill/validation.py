@@ -58,18 +58,27 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
             yield PromiseDropped(request_id)
 
 
+def may_have_surplus(state: State) -> bool:
+    """Return whether `settle` looks for surplus plans. With lanes, it does so only in an entry that made one."""
+    if state.rules.backfill_lanes and not state.caches.new_plans:
+        return False
+    return state.rules.paced_planning and len(state.planned_starts.by_id) > _kept_count(state)
+
+
+def _kept_count(state: State) -> int:
+    # One scan can plan `depth` heads and as many quota rivals, and none of those may be dropped.
+    return max(KEPT_STARTS_MIN, 2 * state.queue.backfill_depth())
+
+
 def drop_surplus_starts(state: State) -> Iterator[Event]:
     """Drop the planned starts that have fallen furthest behind in the queue, down to the limit.
 
     Each plan adds to the cost of every grant and release. Claims and the plans of overdue requests
     have limits of their own.
     """
-    # One scan can plan `depth` heads and as many quota rivals, and none of those may be dropped.
-    limit = max(KEPT_STARTS_MIN, 2 * state.queue.backfill_depth())
-    if not state.rules.paced_planning or len(state.planned_starts.by_id) <= limit:
+    if not may_have_surplus(state):
         return
-    if state.rules.backfill_lanes and not state.caches.new_plans:
-        return
+    limit = _kept_count(state)
     requests = state.queue.requests
     owners = [
         requests[request_id]

@@ -3,11 +3,12 @@
 import pytest
 
 from raftalloc.core.model.commands import HIGH, IN, LOW, MEDIUM, Constraint, Cordon, SetQueue
-from raftalloc.core.model.events import Granted, Promised, Unpromised
+from raftalloc.core.model.events import Granted, Promised, PromiseDropped, Unpromised
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.state.queue.search_budget import SEARCHES_PER_SECOND
 from tests.core.support.commands import allocate, node, provider, quota, quota_with
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+from tests.core.support.replicas import FastPathReplica
 
 TASK_MS = 20 * MINUTE
 IN_EU = (Constraint("zone", IN, ("eu",)),)
@@ -108,3 +109,25 @@ def test_another_lane_cannot_use_up_the_searches_of_a_second():
     assert len(harness.events(Promised)) == SEARCHES_PER_SECOND
     harness.submit(allocate("large", cpu=8, wait_ms=DAY))
     assert harness.submit(allocate("batch", cpu=2, priority=LOW)).rejection
+
+
+def test_fast_path_drops_a_surplus_plan_at_the_same_command():
+    nodes = node("c", cpu=100), node("m", memory=100), node("d", disk=100)
+    harness = Harness(*nodes, SetQueue(depth=8), replicas=FastPathReplica)
+    unrelated = allocate("holder", disk=1)
+    waits = {"wait_ms": DAY, "duration_ms": HOUR}
+    passes = {"priority": LOW, "duration_ms": TASK_MS}
+    harness.submit(unrelated)
+    for kind in ("cpu", "memory"):
+        harness.submit(allocate("holder", duration_ms=HOUR, **{kind: 90}))
+        harness.submit(
+            *(allocate(f"{kind}{number}", **waits, **{kind: 100}) for number in range(8))
+        )
+        harness.submit(allocate("batch", **passes, **{kind: 1}))
+        harness.advance(2_000)
+    harness.submit(allocate("urgent", cpu=100, priority=HIGH, **waits))
+    demotion = allocate("cpu0", disk=5)
+    harness.submit(
+        allocate("batch", cpu=1, **passes), *[unrelated] * 20, demotion, *[unrelated] * 20
+    )
+    assert harness.last_events(PromiseDropped)
