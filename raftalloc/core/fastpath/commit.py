@@ -54,6 +54,7 @@ class Run:
     release_slice: slice
     inputs: KernelInput
     outputs: KernelOutput
+    is_gang: bool = False
 
     @property
     def is_release(self) -> Mask:

@@ -39,12 +39,14 @@ class Footprint(NamedTuple):
         nodes: The nodes on which a member fits.
         members: The number of members.
         quotas: The highest bounded quota of each agent type that has one.
+        totals: The sum of each kind, if the members are separate grants.
     """
 
     kinds: Collection[int]
     nodes: Mask
     members: int
     quotas: list[int]
+    totals: dict[int, int] | None = None
 
 
 def footprint_of(state: State, queued: Queued) -> Footprint:
@@ -108,28 +110,42 @@ class Competitors:
         usable = usable_nodes(state, demand)
         (shared,) = (usable & footprint.nodes).nonzero()
         needs = state.queue.buckets.node_needs_of(slots, columns)
-        if not len(shared) or self._have_room(slots, demand, needs, usable, footprint.members):
+        if not len(shared) or self._have_room(slots, demand, needs, usable, footprint):
             return np.zeros(len(slots), np.bool_)
         sizes = state.fleet.matrix.capacity.T.take(columns, axis=0).take(shared, axis=1)
         fits: Mask = np.logical_and.reduce(needs <= sizes.max(axis=1, keepdims=True))
         return fits
 
     def _have_room(
-        self, slots: Column, demand: Demand, needs: Column, usable: Mask, taken_count: int
+        self, slots: Column, demand: Demand, needs: Column, usable: Mask, footprint: Footprint
     ) -> bool:
         """Return whether the largest request still has a node for each member if some are taken."""
         fleet = self._state.fleet
         if self._state.reservations.shared:
             return False  # A sharer may need the reservation's own nodes.
         fits = usable
-        for (column, _), amount in zip(demand.node_parts, needs.max(axis=1).tolist(), strict=True):
+        largest = dict(zip(demand.node_kinds.tolist(), needs.max(axis=1).tolist(), strict=True))
+        for column, amount in largest.items():
             fits = fits & (fleet.matrix.free[:, column] >= amount)
-            if np.count_nonzero(fits) <= taken_count:
+            if np.count_nonzero(fits) <= 1:
                 return False
             if column == GPU_COLUMN:
                 fits &= fits_devices(fleet.device_free, fleet.model_mask(demand.models), amount)
-        spare_count = np.count_nonzero(fits & self._is_uncommitted) - taken_count
+        (rows,) = (fits & self._is_uncommitted).nonzero()
+        spare_count = len(rows) - self._count_taken(rows, largest, footprint)
         return bool(spare_count >= self._state.queue.buckets.members[slots].max())
+
+    def _count_taken(self, rows: Column, needs: dict[int, int], footprint: Footprint) -> int:
+        """Bound how many of the nodes with room for `needs` count as taken at a footprint's last grant."""
+        totals = footprint.totals
+        if totals is None or (GPU_COLUMN in needs and GPU_COLUMN in totals):
+            return footprint.members
+        filled_count = 0
+        for column, amount in needs.items():
+            # The earlier grants fill the most nodes if they take those with the least to spare.
+            filling = np.sort(self._state.fleet.matrix.free[rows, column]) - amount + 1
+            filled_count += int(np.count_nonzero(filling.cumsum() <= totals.get(column, 0)))
+        return min(footprint.members, filled_count + 1)
 
     @cached_property
     def _is_uncommitted(self) -> Mask:

@@ -131,3 +131,14 @@ def test_fast_path_drops_a_surplus_plan_at_the_same_command():
         allocate("batch", cpu=1, **passes), *[unrelated] * 20, demotion, *[unrelated] * 20
     )
     assert harness.last_events(PromiseDropped)
+
+
+@pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.parametrize("count", [40, 70, 130])
+def test_fast_path_stops_before_a_provider_waiter_needs_a_plan(count, gang):
+    nodes = (node(f"n{number}", cpu=64) for number in range(3))
+    harness = Harness(API, *nodes, replicas=FastPathReplica)
+    harness.submit(allocate("b", api_quota=10, duration_ms=HOUR))
+    harness.submit(allocate(api_quota=5, cpu=4, priority=HIGH, wait_ms=DAY))
+    harness.submit(allocate("b", cpu=1, count=count, gang=gang))
+    assert bool(harness.events(Promised)) == (gang or count == 130)
