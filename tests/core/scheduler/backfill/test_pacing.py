@@ -29,7 +29,7 @@ def overtake(harness: Harness) -> None:
 def overtake_new_head(harness: Harness, priority: int = MEDIUM) -> int:
     """Queue a request, overtake it, and then raise its share so that the next one ranks first."""
     agent = f"t{len(harness.history)}"
-    request = allocate(agent, cpu=1_000, priority=priority, duration_ms=HOUR, wait_ms=DAY)
+    request = allocate(agent, cpu=1_000, memory=1, priority=priority, duration_ms=HOUR, wait_ms=DAY)
     request_id = harness.submit(request).subject
     overtake(harness)
     harness.submit(allocate(agent, memory=1, priority=CRITICAL))
@@ -39,7 +39,7 @@ def overtake_new_head(harness: Harness, priority: int = MEDIUM) -> int:
 def test_searches_beyond_the_limit_wait_for_the_next_second():
     harness = busy_node()
     heads = [overtake_new_head(harness) for _ in range(SEARCHES_PER_SECOND)]
-    late = harness.submit(allocate("late", cpu=1_000, wait_ms=DAY)).subject
+    late = harness.submit(allocate("late", cpu=1_000, memory=1, wait_ms=DAY)).subject
     harness.advance(SECOND - 1)
     overtake(harness)
     assert harness.values(Promised, "request_id") == heads
