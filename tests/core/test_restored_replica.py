@@ -155,13 +155,13 @@ def test_cancelling_a_preemptor_lets_its_victim_pass_a_plan(rules):
 @all_rules
 def test_plan_that_counts_on_another_requests_victims(rules):
     settings = c.SetQueue(preemption=c.LOWER_PRIORITY, grace_ms=MINUTE, min_run_ms=0)
-    harness = Harness(node("n", cpu=8), node("m", cpu=2), settings, rules=rules)
+    harness = Harness(node("n", cpu=8, disk=9), node("m", cpu=2), settings, rules=rules)
     harness.submit(
         allocate(cpu=8, priority=c.LOW, duration_ms=HOUR), allocate(cpu=1, duration_ms=MINUTE)
     )
     harness.submit(allocate(cpu=3, priority=c.HIGH, wait_ms=HOUR))
-    harness.submit(allocate(cpu=4, priority=c.LOW, wait_ms=HOUR, duration_ms=MINUTE))
-    harness.submit(allocate(cpu=1, priority=c.LOW))
+    harness.submit(allocate(cpu=4, disk=1, priority=c.LOW, wait_ms=HOUR, duration_ms=MINUTE))
+    harness.submit(allocate(disk=1, priority=c.LOW))
     harness.advance(1)
     assert len(harness.events(Promised)) == 2
 
