@@ -90,7 +90,7 @@ class Source(Protocol):
 
 
 class State(Enum):
-    """What a hold's allocation is kept for. The last two states have no allocation."""
+    """The purpose of a hold's allocation. The last two states have no allocation."""
 
     IN_BLOCK = auto()
     """The call, or the `with` block of its result, is running."""
