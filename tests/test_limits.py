@@ -9,7 +9,7 @@ import pytest
 from raftalloc.client.client import Client
 from raftalloc.client.stubs.quotas import merge_quota
 from raftalloc.config import load_config
-from raftalloc.core.model.quota_spec import QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaSpec
 from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
 from raftalloc.raft.transport.memory import LocalNetwork

@@ -20,7 +20,7 @@ from raftalloc.api.machine_identity import HOSTNAME
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.core.model.card_identity import INDICES_ATTRIBUTE, read_uuids
+from raftalloc.core.model.resources.card_identity import INDICES_ATTRIBUTE, read_uuids
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.tracing.switch import leave_trace
 

@@ -11,7 +11,8 @@ from raftalloc.agent.machine import discover
 from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
 from raftalloc.api.node_values import to_layer, to_merge_command
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.core.model import node_layers, rejections
+from raftalloc.core.model import rejections
+from raftalloc.core.model.fleet import node_layers
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rules import RULES_6
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected

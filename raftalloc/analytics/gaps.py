@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftalloc.core.model.calendars import OFFSET_WARNING_MS, format_utc
+from raftalloc.core.model.cluster.operations import LOST, STEP
+from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL, describe_loss
 from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.operations import LOST, STEP
-from raftalloc.core.model.restores import RESTORE_PRINCIPAL, describe_loss
+from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS, format_utc
 
 STEPS_MAX: Final = 1_000
 

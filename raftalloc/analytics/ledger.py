@@ -22,7 +22,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model.pricing import split_price_class
+from raftalloc.core.model.accounting.pricing import split_price_class
 
 TEAM: Final = "team"
 AGENT_TYPE: Final = "agent_type"

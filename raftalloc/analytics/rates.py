@@ -16,8 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from raftalloc.core.model.custom_kinds import is_custom_kind
-from raftalloc.core.model.pricing import (
+from raftalloc.core.model.accounting.pricing import (
     COMMON_SCALE,
     SCALED_PER_PICO,
     Key,
@@ -25,6 +24,7 @@ from raftalloc.core.model.pricing import (
     split_price_class,
 )
 from raftalloc.core.model.quantities import GPU, PROVIDER, base_kind, kind_scope
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 
 SUM: Final = "sum"
 MAX: Final = "max"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.card_identity import read_uuids
+from raftalloc.core.model.resources.card_identity import read_uuids
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

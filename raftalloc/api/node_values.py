@@ -1,13 +1,13 @@
-"""Convert between node messages and the layers of `core.model.node_layers`."""
+"""Convert between node messages and the layers of `core.model.fleet.node_layers`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.core.model import node_layers
 from raftalloc.core.model.commands import MergeNode
-from raftalloc.core.model.node_layers import to_pairs
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.node_layers import to_pairs
 from raftalloc.core.model.quantities import GPU
 
 if TYPE_CHECKING:

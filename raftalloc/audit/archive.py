@@ -26,7 +26,7 @@ from raftalloc.audit.chain import BrokenTrail, ChainHead
 from raftalloc.audit.losses import Loss, find_loss
 from raftalloc.audit.verification import Verified
 from raftalloc.core.codec import entries
-from raftalloc.core.model.restores import JUMP_MIN
+from raftalloc.core.model.cluster.restores import JUMP_MIN
 from raftalloc.runtime.system import SystemDisk
 from raftalloc.security.keyring import (
     NO_ENCRYPTION,

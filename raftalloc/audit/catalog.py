@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, get_args
 
 from raftalloc.core.encoding.results import count_types, filter_by_field
-from raftalloc.core.model.audit import CLUSTER, DENIAL, DISCLOSURE
+from raftalloc.core.model.cluster.audit import CLUSTER, DENIAL, DISCLOSURE
 from raftalloc.core.model.events import Event, Refused
 from raftalloc.core.model.rejections import WRONG_OWNER
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftalloc.core.codec import entries
+from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL, describe_loss, lost_from_ms
 from raftalloc.core.model.commands import TakeLead
-from raftalloc.core.model.restores import RESTORE_PRINCIPAL, describe_loss, lost_from_ms
 
 
 class Loss(NamedTuple):

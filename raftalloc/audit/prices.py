@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.audit.summaries import UNSET, quote
 from raftalloc.audit.units import display_price
-from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.costs import LIST
+from raftalloc.core.model.accounting.costs import LIST
+from raftalloc.core.model.quotas.calendars import format_utc
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftalloc.core.model.costs import PricesSet
+    from raftalloc.core.model.accounting.costs import PricesSet
 
 
 class _Entry(NamedTuple):

@@ -18,9 +18,9 @@ from raftalloc.audit.values import IMPLIED_CHANGES, Value, redact, to_value
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, previous_values
-from raftalloc.core.model.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
+from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.cluster.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
 from raftalloc.core.model.commands import Origin
-from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.events import Refused, Renewed
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, get_args
 
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import EVENTS
-from raftalloc.core.model import access
-from raftalloc.core.model.access import AccessEvent
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.cluster.access import AccessEvent
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model.adjustments import WEIGHT_KEY
-from raftalloc.core.model.billing import COST_NANOS
+from raftalloc.core.model.accounting.billing import COST_NANOS
 from raftalloc.core.model.commands import PRIORITY_NAMES
-from raftalloc.core.model.periods import COST, format_unit_seconds
 from raftalloc.core.model.quantities import format_quantity
+from raftalloc.core.model.quotas.adjustments import WEIGHT_KEY
+from raftalloc.core.model.quotas.periods import COST, format_unit_seconds
 from raftalloc.values.times import format_exact_duration, iso_time
 
 if TYPE_CHECKING:

@@ -7,8 +7,7 @@ from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
-from raftalloc.core.model.audit import CallRecorded
+from raftalloc.core.model.cluster.audit import CallRecorded
 from raftalloc.core.model.event_enums import enum_names
 from raftalloc.core.model.events import (
     DelegationEnded,
@@ -17,7 +16,8 @@ from raftalloc.core.model.events import (
     RulesSwitched,
     Withdrawn,
 )
-from raftalloc.core.model.pools import NodeMoved
+from raftalloc.core.model.fleet.pools import NodeMoved
+from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -51,9 +51,11 @@ from raftalloc.core.encoding.results import ResultCollector
 from raftalloc.core.evolve.dispatch import begin_entry, evolve
 from raftalloc.core.fastpath import expiry, runner
 from raftalloc.core.fastpath.eligibility import Batch
-from raftalloc.core.model import throttle
-from raftalloc.core.model.access import AccessCommand
-from raftalloc.core.model.audit import RecordCall
+from raftalloc.core.model.accounting.costs import ReportUse, SetPrices
+from raftalloc.core.model.cluster.access import AccessCommand
+from raftalloc.core.model.cluster.audit import RecordCall
+from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
+from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.commands import (
     AdjustSpending,
     Allocate,
@@ -92,11 +94,9 @@ from raftalloc.core.model.commands import (
     Tick,
     Uncordon,
 )
-from raftalloc.core.model.costs import ReportUse, SetPrices
 from raftalloc.core.model.events import Event, EventRecord
-from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
-from raftalloc.core.model.operations import ConfirmTime, RecordBackup
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.node_assignments import Rebind, ReplaceVictims
+from raftalloc.core.model.fleet.pools import (
     AbandonOrder,
     ConfirmRemoval,
     DeletePool,
@@ -105,9 +105,9 @@ from raftalloc.core.model.pools import (
     SetPool,
 )
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
-from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.previous import previous_value
 from raftalloc.core.quota import delegation
 from raftalloc.core.quota.corrections import adjust_spending

@@ -29,9 +29,9 @@ from raftalloc.client.model.requests import (
     ResourceRequest,
     check_bool,
 )
-from raftalloc.core.model.attribute_keys import NODE_ID_KEY
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.quantities import BASE_KINDS
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.values.keywords import suggest
 from raftalloc.values.quantities import Amount

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.billing import BILLED_DIMENSIONS
+from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
+from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.costs import SetPrices
-from raftalloc.core.model.node_assignments import Rebind
+from raftalloc.core.model.fleet.node_assignments import Rebind
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.placement.providers import all_demands
 from raftalloc.core.state.root import State

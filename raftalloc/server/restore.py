@@ -2,7 +2,7 @@
 
 The whole backup is verified first: checksums, the hash chain up to the snapshot, and the snapshot's
 index. One entry is then added, which makes indexes, IDs and fencing tokens jump ahead
-(`core.model.restores`). Every directory receives the same bytes for it.
+(`core.model.cluster.restores`). Every directory receives the same bytes for it.
 
 All directories are created together because the Raft membership records a random incarnation for
 each. A directory that could be recreated later would rejoin as a voter without its earlier votes.
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftalloc.audit.archive import Archive
 from raftalloc.audit.revocations import LostAccess, plan_repeats, read_lost_access
 from raftalloc.core.codec import entries
-from raftalloc.core.model.restores import is_clock_behind
+from raftalloc.core.model.cluster.restores import is_clock_behind
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk

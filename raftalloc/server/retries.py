@@ -33,7 +33,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import AcquirePermit, DrawRate
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate
 from raftalloc.core.state.quotas.tenancy import widest
 from raftalloc.core.throttle import token_requests
 from raftalloc.core.throttle.callers import provider_name
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Origin
-    from raftalloc.core.model.throttle_events import RateDrawn
+    from raftalloc.core.model.throttling.throttle_events import RateDrawn
     from raftalloc.core.state.root import State
     from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership

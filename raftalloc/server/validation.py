@@ -13,8 +13,6 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.custom_kinds import is_kind
-from raftalloc.core.model.gpu_models import MODEL_PREFIX, is_model_kind
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
@@ -26,6 +24,8 @@ from raftalloc.core.model.quantities import (
     format_quantity,
     unit_scale,
 )
+from raftalloc.core.model.resources.custom_kinds import is_kind
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, is_model_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
 

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from raftalloc.core import work
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.errors import InvalidRequest
 
 LENGTH_MAX: Final = 200

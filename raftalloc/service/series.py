@@ -11,8 +11,8 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.calendars import DAY_MS
-from raftalloc.core.model.reservation_templates import TEMPLATES_MAX, ExtendSeries
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.scheduling.reservation_templates import TEMPLATES_MAX, ExtendSeries
 from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
 from raftalloc.service import cron

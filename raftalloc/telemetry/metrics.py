@@ -25,12 +25,13 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftalloc.core.encoding.results import Outcomes, count_by, count_types, filter_by_type
-from raftalloc.core.model import events, rejections, throttle
-from raftalloc.core.model.adjustments import QuotaAdjusted
+from raftalloc.core.model import events, rejections
 from raftalloc.core.model.events import BudgetReached
-from raftalloc.core.model.pools import PoolNodeChanged
-from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
-from raftalloc.core.model.throttle_events import (
+from raftalloc.core.model.fleet.pools import PoolNodeChanged
+from raftalloc.core.model.quotas.adjustments import QuotaAdjusted
+from raftalloc.core.model.quotas.quota_spec import QuotaBurst, QuotaPassed
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle_events import (
     BreakerChanged,
     HoldExpired,
     RateAdapted,

@@ -17,10 +17,10 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
-from raftalloc.core.model.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.quantities import unit_scale
+from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.rules import RULES_3
-from raftalloc.core.model.throttle import SLOTS
+from raftalloc.core.model.throttling.throttle import SLOTS
 from raftalloc.core.query.reservations import unserved_from_ms
 from raftalloc.core.query.table_sizes import table_sizes
 from raftalloc.core.query.throttle import most_used

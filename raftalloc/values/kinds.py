@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from raftalloc.core.model.custom_kinds import OTHER_NAMES, is_custom_kind
-from raftalloc.core.model.gpu_models import MODEL_PREFIX, is_model_kind, to_model_kind
-from raftalloc.core.model.periods import COST, TOKENS, is_billed_kind
 from raftalloc.core.model.quantities import BASE_KINDS, is_valid_kind
+from raftalloc.core.model.quotas.periods import COST, TOKENS, is_billed_kind
+from raftalloc.core.model.resources.custom_kinds import OTHER_NAMES, is_custom_kind
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, is_model_kind, to_model_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, suggest
 from raftalloc.values.text import show

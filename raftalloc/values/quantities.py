@@ -12,8 +12,6 @@ from collections.abc import Mapping
 from fractions import Fraction
 from typing import Final
 
-from raftalloc.core.model.gpu_models import requested_kind
-from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
@@ -25,6 +23,8 @@ from raftalloc.core.model.quantities import (
     format_quantity,
     unit_scale,
 )
+from raftalloc.core.model.quotas.periods import rate_period_ms
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import by_kind, find_kind, parse_kind
 from raftalloc.values.numbers import Number, parse_number, remove_noise, split_unit

@@ -15,8 +15,8 @@ from raftalloc.client.model.budgets import find_caps, format_budgets
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs.quotas import prepare_merge
-from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import format_quantity
+from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.errors import Rejected
 from raftalloc.values.times import format_exact_duration
 from raftalloc.web.arguments import parse_message, take_text, take_texts

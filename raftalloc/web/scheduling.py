@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import access_pb2, allocator_pb2, queue_pb2
 from raftalloc.client.model.placement import Terms
 from raftalloc.client.model.requests import ResourceRequest
-from raftalloc.core.model.access import VIEW
+from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.errors import InvalidRequest, Rejected, Unavailable
 from raftalloc.web.arguments import parse_message, take_text, take_texts
 

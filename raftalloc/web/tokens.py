@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.analytics.rollups.bills import BILL_MEASURES, Bill, collect_bills
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND, MINUTE_MS, MODEL, OTHERS
 from raftalloc.api.v1.rollups_pb2 import RollupsRequest, RollupsResponse
-from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
-from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.model.accounting.billing import COSTED, TOKEN_DIMENSIONS
+from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.history import resolve_start
 

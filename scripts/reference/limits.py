@@ -9,19 +9,14 @@ from raftalloc.base import small_files
 from raftalloc.cli import plain_values
 from raftalloc.config import document, source, syntax
 from raftalloc.core.decide import nodes
-from raftalloc.core.model import (
-    access,
-    adjustments,
-    commands,
-    costs,
-    placement_spec,
-    pools,
-    quantities,
-    quota_spec,
-    reservation_templates,
-    throttle,
-)
-from raftalloc.core.model.periods import DAY_MS
+from raftalloc.core.model import commands, quantities
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.quotas import adjustments, quota_spec
+from raftalloc.core.model.quotas.periods import DAY_MS
+from raftalloc.core.model.scheduling import placement_spec, reservation_templates
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.state import sessions, tombstones
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas import budgets, delegations, tree

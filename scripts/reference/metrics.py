@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model.pools import PoolSet
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample

@@ -35,6 +35,7 @@ from raftalloc.analytics.ledger import (
 from raftalloc.analytics.payers import Payers, split_evenly
 from raftalloc.analytics.rates import SUM, Part, Rates, to_micros
 from raftalloc.analytics.rollups.measures import OTHERS
+from raftalloc.core.model.accounting.pricing import price_class
 from raftalloc.core.model.events import (
     READY,
     Detached,
@@ -57,7 +58,6 @@ from raftalloc.core.model.events import (
     ReservationOpened,
     RulesSwitched,
 )
-from raftalloc.core.model.pricing import price_class
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.state.root import State

@@ -11,9 +11,9 @@ from raftalloc.analytics.ledger import RESERVED, USED
 from raftalloc.core.machine import fold
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
 from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.periods import MONTH
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.quotas.periods import MONTH
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.state.root import State
 from tests.analytics import reference_ledger
 from tests.analytics.ledger_checks import (

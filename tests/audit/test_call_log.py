@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.model.audit import DENIAL, DENIED, DISCLOSURE, OK, RecordCall
+from raftalloc.core.model.cluster.audit import DENIAL, DENIED, DISCLOSURE, OK, RecordCall
 from raftalloc.errors import NotLeader
 from raftalloc.runtime.system import SystemRng
 from raftalloc.service.leader import call_log

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.audit.prices import describe_price_change
-from raftalloc.core.model.costs import PricesSet, TokenPrice
+from raftalloc.core.model.accounting.costs import PricesSet, TokenPrice
 
 LISTED = TokenPrice("openai", "input_tokens", 25 * 10**11, "gpt-4o", source="openai")
 OWN = replace(LISTED, picos=2 * 10**12, source="")

@@ -7,8 +7,11 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.audit.records import RecordFilter
-from raftalloc.core.model import access, costs, pools, throttle
 from raftalloc.core.model import commands as c
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.throttling import throttle
 from tests.audit.support import open_log
 from tests.service.support.fakes import cpu_request, node
 

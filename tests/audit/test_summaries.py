@@ -6,11 +6,12 @@ import pytest
 
 from raftalloc.audit.summaries import describe, describe_change
 from raftalloc.audit.values import to_value
-from raftalloc.core.model import adjustments, events
+from raftalloc.core.model import events
 from raftalloc.core.model.commands import HIGH
-from raftalloc.core.model.periods import MONTH
-from raftalloc.core.model.quota_spec import Budget, QuotaPassed, QuotaSpec
-from raftalloc.core.model.throttle import Rate
+from raftalloc.core.model.quotas import adjustments
+from raftalloc.core.model.quotas.periods import MONTH
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaPassed, QuotaSpec
+from raftalloc.core.model.throttling.throttle import Rate
 from tests.core.support import specimens
 
 BUSY = adjustments.Condition(adjustments.FLEET, 705)

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager, Terms
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.errors import Forbidden
 from tools.support.waiting import WAIT_TIMEOUT_S
 

@@ -7,7 +7,6 @@ import pytest
 
 from raftalloc.core.codec.entries import decode_entry
 from raftalloc.core.model.commands import SetQueue
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.required_rules import (
     ADDED_COMMANDS,
     ADDED_FIELDS,
@@ -16,6 +15,7 @@ from raftalloc.core.model.required_rules import (
     required_rules,
 )
 from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.compat import surface
 from tests.core.support.commands import allocate
 from tools.support.releases import RULES_VERSIONS

@@ -10,7 +10,7 @@ import pytest
 
 from raftalloc.core.fairshare.borrowers import BorrowingOverlay
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.quotas.tree import ROOT
 from tests.core.support.commands import allocate, node, vector
 from tests.core.support.harness import Harness

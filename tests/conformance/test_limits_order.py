@@ -10,7 +10,7 @@ Slurm's LimitFactor 2 turns a limit of 30 into 60. Limits here are never scaled;
 from __future__ import annotations
 
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 

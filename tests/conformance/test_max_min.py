@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from raftalloc.core.fairshare.entitlement import entitlements, water_fill
 from raftalloc.core.model import commands
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, node, provider, quota
 from tests.core.support.harness import Harness
 

@@ -26,7 +26,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import GANG_PACK, GANG_SPREAD, PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import GANG_PACK, GANG_SPREAD, PlacementSpec
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.scorers import score_nodes

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.model.commands import ApplyQuotas, Release
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET, Lending
 from raftalloc.core.state.quotas.tree import ROOT
 from tests.core.oracle.quota_spec import Forest

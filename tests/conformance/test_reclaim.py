@@ -17,7 +17,7 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import MEDIUM, ApplyQuotas, SetQueue
 from raftalloc.core.model.events import Granted, Preempting
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.query import views
 from raftalloc.core.state.quotas.tree import ROOT
 from tests.core.support.commands import allocate, node, not_none, vector

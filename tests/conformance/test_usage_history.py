@@ -15,8 +15,8 @@ import pytest
 from raftalloc.core.fairshare import fair_tree
 from raftalloc.core.fairshare.entitlement import entitlements
 from raftalloc.core.model import commands
-from raftalloc.core.model.calendars import DAILY
-from raftalloc.core.model.quota_spec import QuotaNode
+from raftalloc.core.model.quotas.calendars import DAILY
+from raftalloc.core.model.quotas.quota_spec import QuotaNode
 from raftalloc.core.query import views
 from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
 from tests.core.support.commands import allocate, node

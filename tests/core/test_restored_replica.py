@@ -7,15 +7,15 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaOverrun
+from raftalloc.core.model.rules import RULES, RULES_2
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_PACK,
     GANG_STRICT_SPREAD,
     Affinity,
     PlacementSpec,
     Spread,
 )
-from raftalloc.core.model.quota_spec import Budget, QuotaOverrun
-from raftalloc.core.model.rules import RULES, RULES_2
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
 from tests.core.support.harness import HOUR, MINUTE, SECOND, Harness
 

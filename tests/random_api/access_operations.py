@@ -1,7 +1,7 @@
 """Random calls for access control. See operations.py."""
 
 from raftalloc.api.v1 import access_pb2 as pb
-from raftalloc.core.model.access import BUILT_IN_ROLES, PERMISSIONS
+from raftalloc.core.model.cluster.access import BUILT_IN_ROLES, PERMISSIONS
 from tests.random_api.operations import POOLS, TEAMS, operation
 
 PRINCIPALS = ("ana", "ben")

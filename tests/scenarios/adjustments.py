@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.client.model.adjustments import format_adjustment, parse_adjustment
-from raftalloc.core.model.adjustments import MEASURE_NAMES, Adjustment, Reason
+from raftalloc.core.model.quotas.adjustments import MEASURE_NAMES, Adjustment, Reason
 from raftalloc.server.convert import quotas
 
 if TYPE_CHECKING:

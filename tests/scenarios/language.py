@@ -43,14 +43,13 @@ from hashlib import blake2b
 
 from raftalloc.client.model.budgets import parse_budget
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.adjustments import TARGET_NAMES, Adjustment, Reason
-from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import Command, CommandEnvelope, Constraint, MeasureNode, Origin
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.periods import format_period, format_unit_seconds
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.quantities import Vector, format_quantity, is_valid_kind, unit_scale
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas.adjustments import TARGET_NAMES, Adjustment, Reason
+from raftalloc.core.model.quotas.calendars import PERIOD_NAMES
+from raftalloc.core.model.quotas.periods import format_period, format_unit_seconds
+from raftalloc.core.model.quotas.quota_spec import (
     NO_COUNT_LIMIT,
     NO_QUOTA_SPEC,
     REFUSE,
@@ -60,6 +59,7 @@ from raftalloc.core.model.quota_spec import (
 )
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import describe
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
 from tests.scenarios.adjustments import format_rule, take_adjustments
 
 _STATUS_NAMES = {GRANTED: "GRANTED", QUEUED: "QUEUED", DONE: "DONE"}

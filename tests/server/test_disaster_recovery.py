@@ -11,7 +11,7 @@ from raftalloc.api.v1 import admin_pb2, audit_pb2, events_pb2, rollups_pb2
 from raftalloc.audit.archive import Archive, find_gaps
 from raftalloc.config import embedded_config
 from raftalloc.config.options import Encryption
-from raftalloc.core.model.restores import BLIND_JUMP, JUMP_MIN
+from raftalloc.core.model.cluster.restores import BLIND_JUMP, JUMP_MIN
 from raftalloc.errors import Compacted, DataDirectoryError, Rejected
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
 from raftalloc.server.offline_backup import back_up_directory

@@ -6,7 +6,7 @@ from itertools import islice
 import pytest
 
 from raftalloc.core.model.events import ReservationMade
-from raftalloc.core.model.reservation_templates import ReservationNotBooked
+from raftalloc.core.model.scheduling.reservation_templates import ReservationNotBooked
 from raftalloc.errors import InvalidRequest
 from raftalloc.service import cron, series
 from raftalloc.values.zones import parse_zone

@@ -11,10 +11,10 @@ import numpy as np
 from raftalloc.core.encoding.blocks import MixedRecords
 from raftalloc.core.encoding.results import EVENTS, EventColumns
 from raftalloc.core.model import events, rejections
-from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
-from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
-from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
+from raftalloc.core.model.fleet.pools import PoolNodeChanged, PoolSet
+from raftalloc.core.model.quotas.adjustments import QuotaAdjusted
+from raftalloc.core.model.quotas.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample

@@ -12,7 +12,12 @@ from raftalloc.api.v1 import allocator_pb2, events_pb2, quotas_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.access.scope import CLUSTER_WIDE
-from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit, SettlePermit
+from raftalloc.core.model.throttling.throttle import (
+    AcquirePermit,
+    LimitSpec,
+    SetRateLimit,
+    SettlePermit,
+)
 from raftalloc.server.convert.rollups import parse_query, result_to_proto
 from raftalloc.service.reads import timeline
 from raftalloc.web import tokens, workflows

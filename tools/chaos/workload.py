@@ -22,7 +22,7 @@ from raftalloc.api.v1 import access_pb2, admin_pb2
 from raftalloc.cli.commands.demo.workload import agent_ids
 from raftalloc.cli.local_cluster import GroupError
 from raftalloc.client.client import Client
-from raftalloc.core.model.access import BUILT_IN_ROLES, NON_PREEMPTIBLE
+from raftalloc.core.model.cluster.access import BUILT_IN_ROLES, NON_PREEMPTIBLE
 from raftalloc.core.state.root import RULES_VERSION
 from tools.chaos import load
 from tools.chaos.load import Agents

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftalloc.core.model.commands import Cordon, Origin, TakeLead
-from raftalloc.core.model.throttle import HOLD_MS
+from raftalloc.core.model.throttling.throttle import HOLD_MS
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from raftalloc.raft.membership import voter_ids
 from raftalloc.service.peers.divergence import VERIFY_TIMEOUT_SECONDS

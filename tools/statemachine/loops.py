@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from raftalloc.core.machine import SETTLED
 from raftalloc.core.model import events as e
 from raftalloc.core.model.commands import CancelReservation, Entry
-from raftalloc.core.model.node_assignments import ReplaceVictims
-from raftalloc.core.model.quota_spec import QuotaOverrun, QuotaPassed
+from raftalloc.core.model.fleet.node_assignments import ReplaceVictims
+from raftalloc.core.model.quotas.quota_spec import QuotaOverrun, QuotaPassed
 
 PREEMPTIONS_MAX = 3
 """Times that the same work may be preempted while nothing else changes."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftalloc.core.model import events
-from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.state.root import State
 
 _MAY_EXCEED = (

@@ -8,7 +8,6 @@ from itertools import zip_longest
 
 from raftalloc.core import invariants, machine
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model.card_identity import CardId, identify_cards
 from raftalloc.core.model.commands import Allocate, Entry
 from raftalloc.core.model.events import (
     Event,
@@ -17,6 +16,7 @@ from raftalloc.core.model.events import (
     ReservationOpened,
     Unpromised,
 )
+from raftalloc.core.model.resources.card_identity import CardId, identify_cards
 from raftalloc.core.model.rules import RULES_1, RULES_3
 from raftalloc.core.scheduler.admission import REPLANS_MAX
 from raftalloc.core.state.allocations.table import unpack_devices

@@ -14,24 +14,17 @@ from typing import TypeVar, get_args
 from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.decide.reservations import templates
 from raftalloc.core.machine import next_due_ms
-from raftalloc.core.model import (
-    access,
-    adjustments,
-    audit,
-    costs,
-    node_assignments,
-    node_layers,
-    periods,
-    pools,
-    throttle,
-)
 from raftalloc.core.model import commands as c
-from raftalloc.core.model import placement_spec as placement
-from raftalloc.core.model.billing import NO_READING, MeterReading
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.accounting.billing import NO_READING, MeterReading
+from raftalloc.core.model.cluster import access, audit
+from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
+from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.events import ReservationDefined
-from raftalloc.core.model.operations import ConfirmTime, RecordBackup
+from raftalloc.core.model.fleet import node_assignments, node_layers, pools
 from raftalloc.core.model.quantities import NODE, Vector
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas import adjustments, periods
+from raftalloc.core.model.quotas.quota_spec import (
     ANY_VERSION,
     GRACE_UNSET,
     PREEMPT,
@@ -40,10 +33,11 @@ from raftalloc.core.model.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
-from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6
+from raftalloc.core.model.scheduling import placement_spec as placement
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource

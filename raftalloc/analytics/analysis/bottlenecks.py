@@ -13,7 +13,7 @@ from raftalloc.analytics.analysis.wording import describe_cause, split_name
 from raftalloc.analytics.rollups.measures import BLOCKER, DAY_MS, MINUTE_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.blockers import BUDGET, Blocker
+from raftalloc.core.model.scheduling.blockers import BUDGET, Blocker
 
 DEFAULT_PERIOD_MS: Final = DAY_MS
 DEFAULT_LIMIT: Final = 10

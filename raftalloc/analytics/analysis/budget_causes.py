@@ -10,8 +10,8 @@ from raftalloc.analytics.analysis.wording import describe_cause, describe_names
 from raftalloc.analytics.rollups.budget_scopes import HELD_SCOPE, WORKFLOW_SCOPE
 from raftalloc.analytics.rollups.measures import OTHERS, WORKFLOW
 from raftalloc.api.v1.analytics_pb2 import Bottleneck
-from raftalloc.core.model.blockers import Blocker
-from raftalloc.core.model.quota_spec import NO_WORKFLOW
+from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW
+from raftalloc.core.model.scheduling.blockers import Blocker
 
 WORKFLOWS_MAX: Final = 100
 _WORKFLOWS_NAMED_MAX: Final = 3

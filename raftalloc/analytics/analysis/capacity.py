@@ -34,9 +34,9 @@ from raftalloc.analytics.rollups.measures import (
     SHORT_POOL,
 )
 from raftalloc.analytics.rollups.reader import Reader
-from raftalloc.core.model import blockers
-from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import Blocker
 
 HISTORY_MS: Final = 42 * DAY_MS
 DEFAULT_HORIZON_MS: Final = 7 * DAY_MS

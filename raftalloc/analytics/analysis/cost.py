@@ -35,12 +35,17 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import COST_NANOS, COSTED, TOKEN_DIMENSIONS
-from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.costs import PricesSet
-from raftalloc.core.model.pricing import OWN_COST, PriceTable, effective_times, split_price_class
+from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.accounting.pricing import (
+    OWN_COST,
+    PriceTable,
+    effective_times,
+    split_price_class,
+)
 from raftalloc.core.model.quantities import display_unit
-from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.model.quotas.calendars import format_utc
+from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.core.quota.spending import weigh
 
 GROUPINGS: Final = ("team", "agent_type", "agent", "workflow", "pool", KIND, MODEL)

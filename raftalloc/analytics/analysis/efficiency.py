@@ -12,8 +12,8 @@ from raftalloc.analytics.analysis.sizes import suggest_sizes
 from raftalloc.analytics.rollups.measures import BLOCKER, DAY_MS, KIND
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model import blockers
 from raftalloc.core.model.quantities import display_unit
+from raftalloc.core.model.scheduling import blockers
 
 DEFAULT_PERIOD_MS: Final = 7 * DAY_MS
 SIZES_MAX: Final = 1_000

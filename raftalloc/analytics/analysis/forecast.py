@@ -26,16 +26,16 @@ from raftalloc.analytics.rollups.capacity.inventory import ANY, Series, series_o
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.blockers import QUOTA
-from raftalloc.core.model.costs import PricesSet
-from raftalloc.core.model.gpu_models import is_model_kind
-from raftalloc.core.model.periods import (
+from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.quantities import base_kind, display_unit, unit_scale
+from raftalloc.core.model.quotas.periods import (
     PERIOD_NAMES,
     ROLLING,
     budget_unit,
     is_billed_kind,
 )
-from raftalloc.core.model.quantities import base_kind, display_unit, unit_scale
+from raftalloc.core.model.resources.gpu_models import is_model_kind
+from raftalloc.core.model.scheduling.blockers import QUOTA
 from raftalloc.errors import InvalidRequest
 
 POOLS_MAX: Final = 24

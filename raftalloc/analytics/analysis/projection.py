@@ -15,7 +15,7 @@ import numpy as np
 
 from raftalloc.analytics.analysis.forecaster import DAY, WEEK, Floats, Ints
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
-from raftalloc.core.model.periods import ROLLING, ROLLING_STEPS, step_ms
+from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
 
 if TYPE_CHECKING:
     from raftalloc.core.state.quotas.accounts import Account

@@ -25,13 +25,13 @@ from raftalloc.analytics.rollups.capacity import causes
 from raftalloc.analytics.rollups.capacity.inventory import Candidates, Series
 from raftalloc.analytics.rollups.measures import KIND
 from raftalloc.api.v1.analytics_pb2 import Bottleneck
-from raftalloc.core.model import blockers
-from raftalloc.core.model.attribute_keys import NODE_ID_KEY
-from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import IN
-from raftalloc.core.model.custom_kinds import is_kind
-from raftalloc.core.model.gpu_models import requested_kind
+from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.quantities import NODE, format_quantity, unit_scale
+from raftalloc.core.model.resources.custom_kinds import is_kind
+from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import Blocker
 
 _STEPS: Final = 200
 _SAMPLE_MAX: Final = 50

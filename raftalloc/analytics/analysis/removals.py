@@ -46,8 +46,9 @@ from raftalloc.analytics.rollups.measures import (
     PRICE_CLASS,
 )
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model import blockers, quantities
-from raftalloc.core.model.blockers import Blocker
+from raftalloc.core.model import quantities
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import Blocker
 from raftalloc.errors import InvalidRequest
 
 LOOKBACK_MS: Final = 7 * DAY_MS

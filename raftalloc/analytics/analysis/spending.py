@@ -16,12 +16,12 @@ from raftalloc.analytics.rollups.measures import HOUR_MS, KIND, MINUTE_MS, PATH,
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
-from raftalloc.core.model.costs import PricesSet
-from raftalloc.core.model.periods import COST, TOKENS, budget_unit
-from raftalloc.core.model.pricing import SCALED_PER_PICO, PriceTable
-from raftalloc.core.model.quota_spec import SECOND_MS
-from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.model.accounting.billing import COSTED, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO, PriceTable
+from raftalloc.core.model.quotas.periods import COST, TOKENS, budget_unit
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.model.throttling.throttle import REQUESTS
 
 PATTERN_WEEKS: Final = 4
 _WEEK_MS: Final = WEEK * HOUR_MS

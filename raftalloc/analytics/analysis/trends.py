@@ -18,9 +18,9 @@ from raftalloc.analytics.rollups.capacity.peaks import ALLOCATED
 from raftalloc.analytics.rollups.measures import DAY_MS, KIND, OTHERS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import COSTED, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.billing import COSTED, TOKEN_DIMENSIONS
 from raftalloc.core.model.quantities import display_unit, unit_scale
-from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.errors import InvalidRequest
 
 GROUPINGS: Final = ("team", "agent_type", "workflow", "pool")

@@ -9,10 +9,11 @@ from typing import Final
 from raftalloc.analytics.rollups import budget_scopes
 from raftalloc.analytics.rollups.capacity import causes
 from raftalloc.analytics.rollups.measures import OTHERS
-from raftalloc.core.model import blockers, throttle
-from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.quantities import GPU, Vector, display_unit, unit_scale
 from raftalloc.core.model.rejections import UNPRICED_MODEL
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import SCOPE_SEPARATOR, Blocker
+from raftalloc.core.model.throttling import throttle
 
 _NAMES_MAX: Final = 20
 _WORDING: Final = {

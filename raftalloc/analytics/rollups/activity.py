@@ -20,10 +20,10 @@ from raftalloc.analytics.rollups.measures import (
     bucket_bound,
 )
 from raftalloc.analytics.rollups.spans import count_span
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.costs import UseReported
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.accounting.costs import UseReported
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, HoldExpired, RateDrawn
 
 ActivityEvent = Refused | RateDrawn | HoldExpired | CallThrottled | UseReported | CallsBilled
 CPU_BURST_MAX: Final = 4

@@ -13,7 +13,7 @@ from typing import Final
 from raftalloc.analytics.rollups import measures
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.columnar.columns import INT64_MAX
-from raftalloc.core.model.billing import BILLED_DIMENSIONS, COSTED, cost_to_bill
+from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS, COSTED, cost_to_bill
 
 BILL_MEASURES: Final = tuple(
     each.name

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftalloc.analytics.rollups.measures import DAY_MS, MINUTE_MS
-from raftalloc.core.model.calendars import MONTHLY, next_period_start
+from raftalloc.core.model.quotas.calendars import MONTHLY, next_period_start
 
 ZONE_OFFSETS_MINUTES: Final = (
     *range(-12 * 60, 15 * 60, 60),

@@ -7,9 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.model.blockers import BUDGET, SCOPE_SEPARATOR, Blocker, refused_blocker
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.throttle_events import CallThrottled
+from raftalloc.core.model.scheduling.blockers import (
+    BUDGET,
+    SCOPE_SEPARATOR,
+    Blocker,
+    refused_blocker,
+)
+from raftalloc.core.model.throttling.throttle_events import CallThrottled
 
 WORKFLOW_SCOPE: Final = "workflow"
 DELEGATION_SCOPE: Final = "delegation"

@@ -20,12 +20,12 @@ from raftalloc.analytics.rollups.measures import (
     PRIORITY,
     WORKFLOW,
 )
-from raftalloc.core.model.blockers import blocked_amount, queued_blocker
 from raftalloc.core.model.commands import IN, Allocate
 from raftalloc.core.model.events import DEADLINE, Prioritized, Queued, Withdrawn
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.saved_request import SavedRequest
+from raftalloc.core.model.scheduling.blockers import blocked_amount, queued_blocker
+from raftalloc.core.model.scheduling.saved_request import SavedRequest
 
 _DIMENSIONS = (PATH, AGENT, WORKFLOW, POOL, PRIORITY, BLOCKER)
 

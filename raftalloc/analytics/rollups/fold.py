@@ -33,7 +33,13 @@ from raftalloc.analytics.rollups.waits import Waits
 from raftalloc.analytics.rollups.writer import Limits, Writer
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import EVENTS
-from raftalloc.core.model.costs import PricesSet
+from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.accounting.pricing import (
+    CLASS_ATTRIBUTE,
+    effective_times,
+    split_price_class,
+)
+from raftalloc.core.model.cluster.operations import RetentionSuspended, TimeConfirmed
 from raftalloc.core.model.events import (
     Detached,
     Ended,
@@ -54,9 +60,7 @@ from raftalloc.core.model.events import (
     Spared,
     Withdrawn,
 )
-from raftalloc.core.model.operations import RetentionSuspended, TimeConfirmed
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
-from raftalloc.core.model.pricing import CLASS_ATTRIBUTE, effective_times, split_price_class
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.state.quotas.tree import DEFAULT
 
 BATCH_EVENTS_MAX: Final = 30_000

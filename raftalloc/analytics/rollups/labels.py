@@ -26,9 +26,9 @@ from raftalloc.analytics.rollups.measures import (
     SIZE,
     WORKFLOW,
 )
+from raftalloc.core.model.accounting.pricing import price_class
 from raftalloc.core.model.events import NodeRegistered
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
-from raftalloc.core.model.pricing import price_class
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 
 Site = tuple[str, str, str]
 """A node or provider, its price class and its pool."""

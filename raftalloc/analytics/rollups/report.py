@@ -25,8 +25,8 @@ from raftalloc.analytics.rollups.measures import HEIRS, KIND, OTHERS, PRICE_CLAS
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Period, Reader, merge_warnings
 from raftalloc.analytics.rollups.selection import Selection
-from raftalloc.core.model.custom_kinds import is_cache_subtype
 from raftalloc.core.model.quantities import PROVIDER
+from raftalloc.core.model.resources.custom_kinds import is_cache_subtype
 from raftalloc.errors import InvalidRequest
 
 _ACCOUNTS: Final = {

@@ -30,8 +30,8 @@ from raftalloc.core.model.events import (
     ReservationOpened,
     WeightsSet,
 )
-from raftalloc.core.model.pools import PoolDeleted, PoolSet
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.fleet.pools import PoolDeleted, PoolSet
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import Allocation
 from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT

@@ -26,8 +26,8 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.core.access.scope import Scope
-from raftalloc.core.model.blockers import hide_foreign_pool
-from raftalloc.core.model.pricing import split_price_class
+from raftalloc.core.model.accounting.pricing import split_price_class
+from raftalloc.core.model.scheduling.blockers import hide_foreign_pool
 
 Path = tuple[str, ...]
 

@@ -13,10 +13,10 @@ from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.labels import Labels
 from raftalloc.analytics.rollups.measures import BLOCKER, REJECTIONS
 from raftalloc.core.codec import entries
-from raftalloc.core.model.blockers import PROVIDER_HEALTH, SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.rejections import UNPRICED_MODEL
-from raftalloc.core.model.throttle import MODEL_PREFIX, AcquirePermit, Caller, DrawRate
+from raftalloc.core.model.scheduling.blockers import PROVIDER_HEALTH, SCOPE_SEPARATOR, Blocker
+from raftalloc.core.model.throttling.throttle import MODEL_PREFIX, AcquirePermit, Caller, DrawRate
 
 
 def count_unpriced_calls(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.quantities import NODE, format_quantity, kind_scope
+from raftalloc.core.model.resources.custom_kinds import has_open_scope
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:

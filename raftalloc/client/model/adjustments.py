@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.core.model.periods import ROLLING, format_period
 from raftalloc.core.model.quantities import format_quantity
+from raftalloc.core.model.quotas.periods import ROLLING, format_period
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.numbers import parse_percentage

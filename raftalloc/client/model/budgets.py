@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.core.model.periods import (
+from raftalloc.core.model.quotas.periods import (
     AMOUNT_S_MAX,
     COST,
     DEFAULT_WARNINGS,

@@ -11,9 +11,9 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.core.model.custom_kinds import is_custom_kind
-from raftalloc.core.model.gpu_models import MODEL_PREFIX, covers
 from raftalloc.core.model.quantities import BASE_KINDS
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
-from raftalloc.core.model.custom_kinds import is_kind
-from raftalloc.core.model.gpu_models import is_model_kind
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
+from raftalloc.core.model.resources.custom_kinds import is_kind
+from raftalloc.core.model.resources.gpu_models import is_model_kind
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 from raftalloc.values.times import to_datetime
 

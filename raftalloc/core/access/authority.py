@@ -9,8 +9,7 @@ from typing import Final
 from raftalloc.core import work
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.access.targets import Target, command_targets
-from raftalloc.core.model import access
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import (
     CRITICAL,
     HIGH,
@@ -20,6 +19,7 @@ from raftalloc.core.model.commands import (
     Prioritize,
 )
 from raftalloc.core.model.quantities import NODE
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.state.quotas.tenancy import in_tenant, was_deleted
 from raftalloc.core.state.reservations.access import find_booking
 from raftalloc.core.state.root import State

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftalloc.core import work
-from raftalloc.core.model import access
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Reserve
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.rejections import PROTECTION_LIMIT, Rejection
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.reservations.protected_time import PERIOD_MS, Window, merge_windows

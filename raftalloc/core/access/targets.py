@@ -6,12 +6,15 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftalloc.core.access.owners import find_owner
-from raftalloc.core.model import commands, costs, node_layers, pools, throttle
-from raftalloc.core.model.access import ClaimNodes
+from raftalloc.core.model import commands
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.cluster.access import ClaimNodes
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet import node_layers, pools
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.state.root import State
 
 

@@ -11,19 +11,15 @@ from typing import Final, get_args
 
 from raftalloc.core.access.owners import event_owner
 from raftalloc.core.access.tenant_view import TenantView
-from raftalloc.core.model import (
-    adjustments,
-    events,
-    pools,
-    quota_spec,
-    recovery,
-    rejections,
-    throttle_events,
-)
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.blockers import hide_foreign_pool
+from raftalloc.core.model import events, rejections
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.cluster import recovery
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.quotas import adjustments, quota_spec
+from raftalloc.core.model.scheduling.blockers import hide_foreign_pool
+from raftalloc.core.model.throttling import throttle_events
 
 _SHARED: Final = (
     events.KindDefined,

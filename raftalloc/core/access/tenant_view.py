@@ -9,8 +9,8 @@ import numpy as np
 from raftalloc.core.access.owners import Owner, event_owner, find_current_owner
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model import throttle
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.state.quotas.tenancy import path_at
 from raftalloc.core.state.root import State
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from raftalloc.core.encoding.layout import pack
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.state.access import Access
 

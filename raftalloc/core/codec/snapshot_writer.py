@@ -37,9 +37,9 @@ from raftalloc.core.columnar.table import Table, TableSnapshot
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.layout import FORMAT, Field, Layout, pack
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.costs import NO_PRICES, PricesSet
-from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.accounting.costs import NO_PRICES, PricesSet
+from raftalloc.core.model.cluster.recovery import NEVER_PAUSED
 from raftalloc.core.model.events import (
     Answered,
     BudgetDelegated,
@@ -54,13 +54,13 @@ from raftalloc.core.model.events import (
     ReservationMade,
     WorkloadSet,
 )
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.fleet.pools import PoolEviction, PoolNodeChanged, PoolSet
 from raftalloc.core.model.nested import encode_nested
-from raftalloc.core.model.pools import PoolEviction, PoolNodeChanged, PoolSet
-from raftalloc.core.model.quota_spec import QuotaBurst
+from raftalloc.core.model.quotas.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
-from raftalloc.core.model.recovery import NEVER_PAUSED
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.state.outcomes import COLUMNS, INDEX, SEQUENCE, FrozenOutcomes
 from raftalloc.core.state.pools.history import Backoff, Machines
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET

@@ -13,8 +13,8 @@ import msgpack
 from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.layout import Layout, pack
 from raftalloc.core.model.nested import decode_nested, encode_nested
-from raftalloc.core.model.throttle import Circuit, LimitSpec
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle import Circuit, LimitSpec
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import (
     Bucket,
     CallCounts,

@@ -14,8 +14,9 @@ from typing import assert_never
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model import access, rejections
-from raftalloc.core.model.access import AccessCommand, RoleBound
+from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.cluster.access import AccessCommand, RoleBound
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State

@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster.restores import was_issued
 from raftalloc.core.model.commands import (
     COUNT_MAX,
     Allocate,
@@ -36,7 +37,6 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.restores import was_issued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import (
     all_demands,

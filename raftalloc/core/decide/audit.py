@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import astuple
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model.audit import CallRecorded, RecordCall
+from raftalloc.core.model.cluster.audit import CallRecorded, RecordCall
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.records import DONE, Outcome
 

@@ -6,8 +6,8 @@ from hashlib import blake2b
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event, find_owned_allocation
 from raftalloc.core.model import rejections
+from raftalloc.core.model.accounting.costs import PricesSet, ReportUse, SetPrices, UseReported
 from raftalloc.core.model.commands import Origin
-from raftalloc.core.model.costs import PricesSet, ReportUse, SetPrices, UseReported
 from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection

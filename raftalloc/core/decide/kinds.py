@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.custom_kinds import has_open_scope, is_cache_subtype, is_custom_kind
 from raftalloc.core.model.events import (
     Event,
     KindDefined,
 )
 from raftalloc.core.model.quantities import KINDS_MAX, PROVIDER
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.resources.custom_kinds import (
+    has_open_scope,
+    is_cache_subtype,
+    is_custom_kind,
+)
 from raftalloc.core.state.root import State
 from raftalloc.core.state.unused_kinds import is_unsupplied, unused_kinds
 

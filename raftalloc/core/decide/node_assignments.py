@@ -22,7 +22,7 @@ from raftalloc.core.decide.allocations import Decision, find_owned_allocation
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import Event, Resized, Sought
-from raftalloc.core.model.node_assignments import UNPLACED, Rebind, ReplaceVictims
+from raftalloc.core.model.fleet.node_assignments import UNPLACED, Rebind, ReplaceVictims
 from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
     GPU,

@@ -20,8 +20,7 @@ from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
-from raftalloc.core.model import node_layers, rejections
-from raftalloc.core.model.card_identity import identify_cards
+from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
     Cordon,
     Drain,
@@ -32,7 +31,6 @@ from raftalloc.core.model.commands import (
     RemoveNode,
     Uncordon,
 )
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CANCELLED,
     CORDONED,
@@ -46,10 +44,13 @@ from raftalloc.core.model.events import (
     NodeRemoved,
     NodeStateChanged,
 )
-from raftalloc.core.model.pools import ACTIVE, ORDERED, REMOVING, with_pool
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.fleet.pools import ACTIVE, ORDERED, REMOVING, with_pool
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, NODE, PROVIDER, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.resources.card_identity import identify_cards
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 
@@ -65,7 +66,7 @@ def register_node(state: State, command: RegisterNode) -> Decision:
 def merge_node(state: State, command: MergeNode) -> Decision:
     """Register a node with the command's values and those that other sources have set.
 
-    `register_node` replaces all values instead. See `model.node_layers` for the precedence of sources.
+    `register_node` replaces all values instead. See `model.fleet.node_layers` for the precedence of sources.
     """
     existing = state.fleet.find(command.node_id)
     if existing is not None and existing.provider != command.provider:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model.commands import TakeLead
-from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.operations import (
+from raftalloc.core.model.cluster.operations import (
     LOST,
     PLAUSIBLE_STEP_MS,
     STEP,
@@ -14,8 +12,10 @@ from raftalloc.core.model.operations import (
     RetentionSuspended,
     TimeConfirmed,
 )
+from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL
+from raftalloc.core.model.commands import TakeLead
+from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.records import DONE, Outcome
-from raftalloc.core.model.restores import RESTORE_PRINCIPAL
 from raftalloc.core.state.root import State
 
 

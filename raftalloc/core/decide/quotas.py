@@ -26,17 +26,22 @@ from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.kinds import define_kinds
 from raftalloc.core.model import rejections
-from raftalloc.core.model.adjustments import (
+from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas, DeleteQuota, SetQuota
+from raftalloc.core.model.events import QuotaDeleted, QuotaSet
+from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
+from raftalloc.core.model.quotas.adjustments import (
     REPLACED,
     RULES_MAX,
     Adjustment,
     AdjustmentEnded,
     ConfiguredValues,
 )
-from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas, DeleteQuota, SetQuota
-from raftalloc.core.model.events import QuotaDeleted, QuotaSet
-from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
-from raftalloc.core.model.quota_spec import ANY_VERSION, NO_QUOTA_SPEC, SAME_WEIGHT, QuotaNode
+from raftalloc.core.model.quotas.quota_spec import (
+    ANY_VERSION,
+    NO_QUOTA_SPEC,
+    SAME_WEIGHT,
+    QuotaNode,
+)
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import adjustment

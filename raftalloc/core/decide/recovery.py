@@ -14,6 +14,7 @@ from typing import Final
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.migration.moves import build_stayed_event
 from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster.recovery import SchedulingPaused, SchedulingResumed
 from raftalloc.core.model.commands import (
     Allocate,
     Command,
@@ -25,12 +26,11 @@ from raftalloc.core.model.commands import (
     Resize,
 )
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
-from raftalloc.core.model.pools import MoveNodes, ScalePool
+from raftalloc.core.model.fleet.node_assignments import Rebind, ReplaceVictims
+from raftalloc.core.model.fleet.pools import MoveNodes, ScalePool
 from raftalloc.core.model.records import DONE, Outcome
-from raftalloc.core.model.recovery import SchedulingPaused, SchedulingResumed
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.preemption import over_budget
 from raftalloc.core.state.root import State
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import AcquirePermit, DrawRate
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate
 
 
 def build_refused_event(command: Command, rejection: Rejection) -> Refused:

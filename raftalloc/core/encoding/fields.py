@@ -26,16 +26,16 @@ from raftalloc.core.columnar.columns import (
     pack_short,
 )
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.model.adjustments import Reason
-from raftalloc.core.model.billing import MeterReading
+from raftalloc.core.model.accounting.billing import MeterReading
+from raftalloc.core.model.accounting.costs import Price, TokenPrice
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
-from raftalloc.core.model.costs import Price, TokenPrice
 from raftalloc.core.model.nested import decode_nested, encode_nested
-from raftalloc.core.model.placement_spec import GangRole, PlacementSpec, TypicalDemand
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
-from raftalloc.core.model.throttle import Caller, Feedback, LimitSpec
+from raftalloc.core.model.quotas.adjustments import Reason
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec, TypicalDemand
+from raftalloc.core.model.scheduling.saved_request import RequeueSpec, SavedRequest
+from raftalloc.core.model.throttling.throttle import Caller, Feedback, LimitSpec
 
 Intern = Callable[[str], int]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import assert_never
 
 from raftalloc.core.evolve import tenancy
-from raftalloc.core.model import access
-from raftalloc.core.model.access import AccessEvent, RoleBound, RoleUnbound
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.cluster.access import AccessEvent, RoleBound, RoleUnbound
 from raftalloc.core.state.root import State
 
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 from typing import Final, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.model import throttle_events as events
-from raftalloc.core.model.throttle import CLOSED, HALF_OPEN, OPEN, PROBE_MS, WHOLE_PROVIDER
+from raftalloc.core.model.throttling import throttle_events as events
+from raftalloc.core.model.throttling.throttle import (
+    CLOSED,
+    HALF_OPEN,
+    OPEN,
+    PROBE_MS,
+    WHOLE_PROVIDER,
+)
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import CallCounts, Health, Provider, circuit_subject

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftalloc.core.model import events
+from raftalloc.core.model.cluster.recovery import SchedulingResumed
 from raftalloc.core.model.events.preemption import FOR_NODE
-from raftalloc.core.model.pools import PoolEviction
-from raftalloc.core.model.recovery import SchedulingResumed
+from raftalloc.core.model.fleet.pools import PoolEviction
 from raftalloc.core.state.root import State
 
 CAUSES: Final = dict.fromkeys(

@@ -24,9 +24,9 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.events.preemption import is_budget_preemptor
-from raftalloc.core.model.pools import PoolDeleted, PoolSet
-from raftalloc.core.model.saved_request import decode_saved_request
-from raftalloc.core.model.throttle_events import RateLimitDeleted, RateLimitSet
+from raftalloc.core.model.fleet.pools import PoolDeleted, PoolSet
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
+from raftalloc.core.model.throttling.throttle_events import RateLimitDeleted, RateLimitSet
 from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst

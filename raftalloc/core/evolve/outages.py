@@ -18,16 +18,16 @@ from typing import Any, Final, assert_never
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.evolve.queue import apply_scheduling_event
-from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
-from raftalloc.core.model.operations import (
+from raftalloc.core.model.cluster.operations import (
     STEP,
     BackupRecorded,
     OperationsEvent,
     RetentionSuspended,
     TimeConfirmed,
 )
-from raftalloc.core.model.restores import RESTORE_PRINCIPAL
+from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL
+from raftalloc.core.model.events import LeaderTook
+from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.quota import spending
 from raftalloc.core.state.deadlines import RateTimerType, TimerType
 from raftalloc.core.state.quotas.accounts import Waiver

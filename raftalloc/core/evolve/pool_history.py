@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftalloc.core.evolve import invalidation
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     ACTIVE,
     FAILED,
     IDLE,

@@ -8,7 +8,7 @@ from typing import assert_never
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, pool_history, reservations
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     NodeMoved,
     PoolDeleted,
     PoolEvent,

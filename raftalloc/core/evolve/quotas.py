@@ -6,7 +6,15 @@ from collections.abc import Iterable
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, search_wakeups, spending
-from raftalloc.core.model.adjustments import (
+from raftalloc.core.model.events import (
+    BudgetDelegated,
+    BudgetReached,
+    BudgetRenewed,
+    DelegationEnded,
+    QuotaDeleted,
+    QuotaSet,
+)
+from raftalloc.core.model.quotas.adjustments import (
     BORROWING,
     LIMIT,
     NOMINAL,
@@ -16,15 +24,12 @@ from raftalloc.core.model.adjustments import (
     AdjustmentEnded,
     QuotaAdjusted,
 )
-from raftalloc.core.model.events import (
-    BudgetDelegated,
-    BudgetReached,
-    BudgetRenewed,
-    DelegationEnded,
-    QuotaDeleted,
-    QuotaSet,
+from raftalloc.core.model.quotas.quota_spec import (
+    NO_QUOTA_SPEC,
+    QuotaBurst,
+    QuotaOverrun,
+    QuotaSpec,
 )
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, QuotaBurst, QuotaOverrun, QuotaSpec
 from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import allocation_models, undrawn_models

@@ -6,7 +6,7 @@ import numpy as np
 
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.evolve.reservations import extend_idle_timers
-from raftalloc.core.model.recovery import (
+from raftalloc.core.model.cluster.recovery import (
     FAILED_INDEXES_MAX,
     RecoveryState,
     SchedulingPaused,

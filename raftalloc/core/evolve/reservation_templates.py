@@ -17,7 +17,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.rejections import WINDOW_PAST
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_START,
     ReservationNotBooked,

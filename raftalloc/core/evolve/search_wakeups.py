@@ -9,12 +9,12 @@ from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.model import events
-from raftalloc.core.model.audit import CallRecorded
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.costs import UseReported
-from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.quota_spec import QuotaOverrun
-from raftalloc.core.model.throttle_events import CallThrottled, ThrottleEvent
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.accounting.costs import UseReported
+from raftalloc.core.model.cluster.audit import CallRecorded
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.quotas.quota_spec import QuotaOverrun
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, ThrottleEvent
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.preemption.search_times import repeat_ms
 from raftalloc.core.state.deadlines import TimerType

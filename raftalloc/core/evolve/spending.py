@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
-from raftalloc.core.model.billing import CallsBilled
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.accounting.pricing import PriceTable
 from raftalloc.core.model.events import SpendingAdjusted
-from raftalloc.core.model.pricing import PriceTable
-from raftalloc.core.model.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.quota import spending
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account

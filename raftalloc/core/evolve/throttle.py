@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.evolve import circuits
-from raftalloc.core.model import throttle_events as events
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle_events as events
+from raftalloc.core.model.throttling.throttle import (
     AGENT_PREFIX,
     HOLD_MS,
     NO_LIMIT_SPEC,

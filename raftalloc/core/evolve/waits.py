@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
 from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.root import State

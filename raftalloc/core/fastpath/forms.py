@@ -13,9 +13,9 @@ from raftalloc.core.columnar.columns import Column, Mask, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_rows
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.model.commands import BEST_FIT, CRITICAL
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.quantities import GPU
-from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.scheduling.saved_request import NO_SAVED_REQUEST, SavedRequest
 from raftalloc.core.placement.best_fit import filter_key, filter_number, has_spared_gpus
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.state.fleet.node_filters import FILTERS_MAX

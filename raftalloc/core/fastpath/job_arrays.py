@@ -21,7 +21,7 @@ from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.fastpath.forms import Forms
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release
 from raftalloc.core.model.events import Answered, Granted
-from raftalloc.core.model.saved_request import NO_SAVED_REQUEST
+from raftalloc.core.model.scheduling.saved_request import NO_SAVED_REQUEST
 from raftalloc.core.state.root import State
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]

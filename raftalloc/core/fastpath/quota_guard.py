@@ -35,7 +35,7 @@ from raftalloc.core.evolve import quotas
 from raftalloc.core.evolve.spending import tally
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
-from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
+from raftalloc.core.model.quotas.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.spending import Spender

@@ -15,21 +15,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.base.frozen import fast_init
-from raftalloc.core.model import (
-    access,
-    costs,
-    node_assignments,
-    operations,
-    pools,
-    recovery,
-    reservation_templates,
-    throttle,
-)
-from raftalloc.core.model.audit import RecordCall
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
-from raftalloc.core.model.placement_spec import Constraint as Constraint
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.cluster import access, operations, recovery
+from raftalloc.core.model.cluster.audit import RecordCall
+from raftalloc.core.model.fleet import node_assignments, pools
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import QuotaNode
+from raftalloc.core.model.quotas.quota_spec import QuotaNode
+from raftalloc.core.model.scheduling import reservation_templates
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import Constraint as Constraint
+from raftalloc.core.model.throttling import throttle
 
 LOW: Final = 1
 MEDIUM: Final = 2

@@ -4,17 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model import (
-    adjustments,
-    calendars,
-    commands,
-    events,
-    periods,
-    placement_spec,
-    quota_spec,
-    records,
-    reservation_templates,
-)
+from raftalloc.core.model import commands, events, records
+from raftalloc.core.model.quotas import adjustments, calendars, periods, quota_spec
+from raftalloc.core.model.scheduling import placement_spec, reservation_templates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -16,7 +16,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from raftalloc.core.model.gpu_models import requested_kind
+from raftalloc.core.model.resources.gpu_models import requested_kind
 
 Vector = tuple[tuple[str, int], ...]
 """A sparse demand, capacity or limit: (kind, canonical units) pairs, sorted and unique by kind."""

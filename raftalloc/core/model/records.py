@@ -11,10 +11,10 @@ from typing import Final
 
 from raftalloc.base.frozen import fast_init
 from raftalloc.core.model.commands import Constraint
-from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.scheduling.placement_spec import Label
 
 GRANTED: Final = 1
 QUEUED: Final = 2

@@ -10,19 +10,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Final
 
-from raftalloc.core.model import (
-    access,
-    audit,
-    commands,
-    costs,
-    node_assignments,
-    operations,
-    pools,
-    recovery,
-    reservation_templates,
-    throttle,
-)
-from raftalloc.core.model.billing import COST_NANOS, COSTED
+from raftalloc.core.model import commands
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED
+from raftalloc.core.model.cluster import access, audit, operations, recovery
 from raftalloc.core.model.commands import (
     NO_BACKFILL,
     UNCHANGED,
@@ -31,11 +22,14 @@ from raftalloc.core.model.commands import (
     Reserve,
     SetQueue,
 )
-from raftalloc.core.model.constraints import needs_rules_2
-from raftalloc.core.model.custom_kinds import is_cache_subtype, is_custom_kind
-from raftalloc.core.model.gpu_models import is_model_kind
-from raftalloc.core.model.periods import is_billed_kind
+from raftalloc.core.model.fleet import node_assignments, pools
+from raftalloc.core.model.quotas.periods import is_billed_kind
+from raftalloc.core.model.resources.custom_kinds import is_cache_subtype, is_custom_kind
+from raftalloc.core.model.resources.gpu_models import is_model_kind
 from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5, RULES_6
+from raftalloc.core.model.scheduling import reservation_templates
+from raftalloc.core.model.scheduling.constraints import needs_rules_2
+from raftalloc.core.model.throttling import throttle
 
 ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     RULES_1: (

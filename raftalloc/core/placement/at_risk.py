@@ -15,7 +15,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.state.root import State
 

@@ -18,9 +18,9 @@ from raftalloc.core.model.commands import (
     WORST_FIT,
     Constraint,
 )
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)

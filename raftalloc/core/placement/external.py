@@ -20,7 +20,7 @@ from raftalloc.core.model.events import (
     NodeRemoved,
     NodeStateChanged,
 )
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.state.root import State
 

@@ -34,8 +34,8 @@ from numpy.typing import NDArray
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
+from raftalloc.core.model.scheduling.placement_spec import TypicalDemand
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.free_capacity import FreeCapacity

@@ -10,8 +10,8 @@ import numpy as np
 from raftalloc.base.frozen import fast_init
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.node_assignments import UNPLACED
-from raftalloc.core.model.placement_spec import Label
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.scheduling.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.fleet.matrix import weighted_score
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS, ProtectedStarts

@@ -22,13 +22,13 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_ANY,
     GANG_PACK,
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
 )
-from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes, members_left
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement

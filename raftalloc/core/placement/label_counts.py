@@ -13,7 +13,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Label
+from raftalloc.core.model.scheduling.placement_spec import IMPLIED_LABELS, Label
 from raftalloc.core.state.allocations.indexes import NodeCounts
 from raftalloc.core.state.quotas.tenancy import tenant_rows
 from raftalloc.core.state.root import State

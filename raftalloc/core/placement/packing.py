@@ -14,7 +14,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.pools import PoolSet
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import members_per_template

@@ -16,12 +16,12 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.card_memory import read_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import ReservationMade
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector
+from raftalloc.core.model.resources.card_memory import read_sizes, suits
+from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.state.fleet.inventory import Fleet

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import NODE, Vector
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.root import State
 

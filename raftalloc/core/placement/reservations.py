@@ -15,8 +15,8 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import BEST_FIT, Reserve
 from raftalloc.core.model.events import CORDONED, ReservationDefined, ReservationMade
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.filters import feasible_nodes, matching_nodes

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftalloc.core.model.placement_spec import GANG_SPREAD
+from raftalloc.core.model.scheduling.placement_spec import GANG_SPREAD
 from raftalloc.core.placement.demand import Demand, spreads_share
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement

@@ -22,7 +22,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.scheduling.placement_spec import (
     Affinity,
     Label,
     PlacementSpec,

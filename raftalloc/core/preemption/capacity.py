@@ -27,8 +27,12 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import GANG_ANY, GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.quantities import GPU, GPU_COLUMN
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_ANY,
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+)
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.filters import feasible_nodes

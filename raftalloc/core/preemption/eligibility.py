@@ -23,9 +23,9 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import HOUR_MS, Queued
-from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
-from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
+from raftalloc.core.model.scheduling.grades import GRADES_PER_CLASS, victim_grade
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
+from raftalloc.core.model.scheduling.saved_request import SavedRequest, decode_saved_request
 from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.allocations.table import ColumnName, Part
 from raftalloc.core.state.root import State

@@ -17,7 +17,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.placement_spec import Label
+from raftalloc.core.model.scheduling.placement_spec import Label
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.model.events import Event, Preempting, Spared
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.state.root import State
 
 SEARCH_INTERVAL_MS = 15_000

@@ -45,8 +45,13 @@ from raftalloc.core.fairshare.borrowers import (
 )
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.grades import GRADE_MIN, GRADES_PER_CLASS, preemptor_grade, victim_grade
 from raftalloc.core.model.quantities import GPU_COLUMN
+from raftalloc.core.model.scheduling.grades import (
+    GRADE_MIN,
+    GRADES_PER_CLASS,
+    preemptor_grade,
+    victim_grade,
+)
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from raftalloc.core import work
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM
 from raftalloc.core.model.events import Event, Promised, PromiseDropped
-from raftalloc.core.model.grades import preemptor_grade
+from raftalloc.core.model.scheduling.grades import preemptor_grade
 from raftalloc.core.preemption.eligibility import grade
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.preemption.planner import Plan, revise_plan

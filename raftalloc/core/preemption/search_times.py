@@ -19,7 +19,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import HOUR_MS, Queued
-from raftalloc.core.model.grades import preemptor_grade
+from raftalloc.core.model.scheduling.grades import preemptor_grade
 from raftalloc.core.preemption.eligibility import column, grades, is_under_hourly_cap
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass

@@ -41,8 +41,8 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.grades import GRADE_MAX
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.scheduling.grades import GRADE_MAX
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import Gang, column, grades, holders_of, in_victim_order

@@ -13,8 +13,8 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import State
 

@@ -10,7 +10,14 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.events import AWAITING_NODE, CORDONED
-from raftalloc.core.model.pools import FAILED, MISMATCHED, ORDERED, REMOVING, TIMED_OUT, PoolSet
+from raftalloc.core.model.fleet.pools import (
+    FAILED,
+    MISMATCHED,
+    ORDERED,
+    REMOVING,
+    TIMED_OUT,
+    PoolSet,
+)
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.placement.demand import Demand

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from raftalloc.core import work
 from raftalloc.core.decide.pools.evictions import misplaced_ids
 from raftalloc.core.decide.pools.scaling import is_scaling_due
-from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
+from raftalloc.core.model.fleet.pools import PoolNodeChanged, PoolSet
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pool_growth import growth_limits
 from raftalloc.core.query.views import usage_by_kind

@@ -10,7 +10,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.events import CORDONED, READY
-from raftalloc.core.model.node_layers import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE, DEVICES
+from raftalloc.core.model.fleet.node_layers import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE, DEVICES
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 from raftalloc.core.placement.external import free_without, in_workflow
 from raftalloc.core.quota.model_usage import charged_columns, limited_models

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftalloc.core.model import access
-from raftalloc.core.model.pools import POOLS_MAX
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.fleet.pools import POOLS_MAX
 from raftalloc.core.model.quantities import KINDS_MAX
-from raftalloc.core.model.reservation_templates import TEMPLATES_MAX
-from raftalloc.core.model.throttle import LIMITS_MAX
+from raftalloc.core.model.scheduling.reservation_templates import TEMPLATES_MAX
+from raftalloc.core.model.throttling.throttle import LIMITS_MAX
 from raftalloc.core.state.quotas.tree import QUOTAS_MAX
 from raftalloc.core.state.root import State
 from raftalloc.core.state.unused_kinds import unused_kinds

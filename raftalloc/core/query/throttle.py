@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model import throttle
-from raftalloc.core.model.billing import BUDGET_HELD
+from raftalloc.core.model.accounting.billing import BUDGET_HELD
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     WHOLE_PROVIDER,
     AcquirePermit,
     Caller,

@@ -6,14 +6,14 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.calendars import format_utc
 from raftalloc.core.model.commands import ALL_NODES, Reserve
 from raftalloc.core.model.events import CORDONED, DRAINING, MAINTENANCE, Queued
-from raftalloc.core.model.node_layers import CORDON_ATTRIBUTE
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.fleet.node_layers import CORDON_ATTRIBUTE
+from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import UnreadyNode
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import matching_nodes, members_when_empty, node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity

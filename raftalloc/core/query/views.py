@@ -16,7 +16,7 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import drf, hierarchy
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, SECOND_MS, WORKFLOWS_LISTED_MAX
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, SECOND_MS, WORKFLOWS_LISTED_MAX
 from raftalloc.core.model.records import (
     Allocation,
     BudgetUse,

@@ -1,4 +1,4 @@
-"""Fire and expire automatic quota adjustments (defined in `model.adjustments`).
+"""Fire and expire automatic quota adjustments (defined in `model.quotas.adjustments`).
 
 Rules are evaluated once per log entry, after its commands. A condition that becomes true through
 time alone schedules a `Tick` for that instant. The last firing time is replicated state, so a rule
@@ -14,7 +14,10 @@ from collections.abc import Generator, Iterator, Mapping
 from typing import Final
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.adjustments import (
+from raftalloc.core.model.commands import WEIGHT_MAX
+from raftalloc.core.model.events import Event
+from raftalloc.core.model.quantities import AMOUNT_MAX
+from raftalloc.core.model.quotas.adjustments import (
     BORROWING,
     FLEET,
     LIMIT,
@@ -35,10 +38,7 @@ from raftalloc.core.model.adjustments import (
     apply_adjustments,
     changed_amounts,
 )
-from raftalloc.core.model.commands import WEIGHT_MAX
-from raftalloc.core.model.events import Event
-from raftalloc.core.model.quantities import AMOUNT_MAX
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import AdjustmentStatus
 from raftalloc.core.quota.nominal_shares import divide_nominal
 from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET

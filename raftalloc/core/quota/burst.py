@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, QuotaBurst
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, QuotaBurst
 from raftalloc.core.state.quotas.tree import NO_LIMIT
 from raftalloc.core.state.root import State
 

@@ -22,8 +22,8 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.events import QuotaDeleted
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.state.quotas.references import find_references
 from raftalloc.core.state.quotas.tree import QUOTAS_MAX
 from raftalloc.core.state.root import State

@@ -7,10 +7,10 @@ from collections.abc import Generator
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import DelegateBudget, ReturnBudget
 from raftalloc.core.model.events import BudgetDelegated, DelegationEnded, Event
-from raftalloc.core.model.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.quota import commitments, spending
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.delegations import DELEGATIONS_MAX, RETURNED, Delegation

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.quota_spec import QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaSpec
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
 

@@ -17,7 +17,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Promised
 from raftalloc.core.model.quantities import GPU, GPU_COLUMN, Vector
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Iterable
 
 from raftalloc.core import work
-from raftalloc.core.model.adjustments import NOMINAL, apply_adjustments
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.quotas.adjustments import NOMINAL, apply_adjustments
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.state.quotas.tree import Quotas
 
 

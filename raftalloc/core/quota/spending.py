@@ -13,18 +13,18 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.billing import (
+from raftalloc.core.model.accounting.billing import (
     CACHE_DIMENSIONS,
     COSTED,
     INPUT,
     TOKEN_DIMENSIONS,
     CallsBilled,
 )
-from raftalloc.core.model.periods import COST, TOKENS, budget_unit
-from raftalloc.core.model.pricing import SCALED_PER_PICO, price_class
+from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO, price_class
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import SECOND_MS, qualify_workflow
-from raftalloc.core.model.throttle import REQUESTS
+from raftalloc.core.model.quotas.periods import COST, TOKENS, budget_unit
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS, qualify_workflow
+from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.tenancy import allocation_tenant, in_tenant, tenant_of

@@ -14,9 +14,9 @@ from raftalloc.core.model.events import (
     QuotaSet,
     WorkloadSet,
 )
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.saved_request import NO_REQUEUE, build_saved_request
+from raftalloc.core.model.scheduling.saved_request import NO_REQUEUE, build_saved_request
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.scheduler.feasibility import (

@@ -25,7 +25,7 @@ import numpy as np
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State

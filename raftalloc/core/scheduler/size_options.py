@@ -15,10 +15,15 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raftalloc.core import work
-from raftalloc.core.model.card_memory import CARD_MIB_MAX, largest_card, share_of, smallest_card
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.resources.card_memory import (
+    CARD_MIB_MAX,
+    largest_card,
+    share_of,
+    smallest_card,
+)
 from raftalloc.core.placement.card_sizes import matching_sizes
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.free_capacity import Placement

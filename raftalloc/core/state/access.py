@@ -18,7 +18,7 @@ from operator import countOf
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.access import (
+from raftalloc.core.model.cluster.access import (
     ADMIN,
     BUILT_IN_ROLES,
     LOCAL,

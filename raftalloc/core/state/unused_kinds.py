@@ -12,9 +12,9 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import BASE_KINDS, Vector
-from raftalloc.core.model.saved_request import RequeueSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.saved_request import RequeueSpec
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 

@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raftalloc.core.model.billing import BUDGET_HELD, CallsBilled, cost_to_bill
+from raftalloc.core.model.accounting.billing import BUDGET_HELD, CallsBilled, cost_to_bill
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     REQUESTS,
     AcquirePermit,
     DrawRate,
@@ -33,7 +33,7 @@ from raftalloc.core.model.throttle import (
     max_costs,
     subtract_costs,
 )
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import advance_meter
 from raftalloc.core.throttle import budgets

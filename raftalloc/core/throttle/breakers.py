@@ -16,9 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import CLOSED, HALF_OPEN, OPEN, Circuit
-from raftalloc.core.model.throttle_events import BreakerChanged, CallsReported, HealthEvent
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import CLOSED, HALF_OPEN, OPEN, Circuit
+from raftalloc.core.model.throttling.throttle_events import (
+    BreakerChanged,
+    CallsReported,
+    HealthEvent,
+)
 from raftalloc.core.state.throttle.limits import Health
 from raftalloc.core.throttle import health, tallies
 from raftalloc.core.throttle.circuits import Report, can_record

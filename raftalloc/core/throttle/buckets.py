@@ -28,7 +28,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     ALLOCATION_PREFIX,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
@@ -43,7 +43,7 @@ from raftalloc.core.model.throttle import (
     cost_dimension,
     subtract_costs,
 )
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import MILLI, Bucket, Limit, Provider
 from raftalloc.core.throttle import fallback

@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftalloc.core import work
-from raftalloc.core.model import throttle
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.budget_queues import BudgetPlace, budget_place
 from raftalloc.core.throttle.callers import Route

@@ -35,7 +35,7 @@ from typing import Final, NamedTuple
 
 from raftalloc.core import work
 from raftalloc.core.model import rejections
-from raftalloc.core.model.billing import (
+from raftalloc.core.model.accounting.billing import (
     BUDGET_HELD,
     COST_NANOS,
     COSTED,
@@ -44,14 +44,14 @@ from raftalloc.core.model.billing import (
     TOKEN_DIMENSIONS,
     CallsBilled,
 )
-from raftalloc.core.model.blockers import BUDGET, Blocker
-from raftalloc.core.model.periods import COST, TOKENS
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.periods import COST, TOKENS
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.rejections.codes import RENEWS_AT
-from raftalloc.core.model.throttle import COST_MAX, QUOTA_PREFIX, Throttled
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.scheduling.blockers import BUDGET, Blocker
+from raftalloc.core.model.throttling.throttle import COST_MAX, QUOTA_PREFIX, Throttled
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.quota import spending
 from raftalloc.core.quota.delegation import undelegated_balance
 from raftalloc.core.state.quotas.accounts import Account

@@ -22,12 +22,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.decide.allocations import not_live_rejection
-from raftalloc.core.model import rejections, throttle
+from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import Caller, Circuit, describe_limit
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import Caller, Circuit, describe_limit
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.quota.spending import find_tariffs
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State

@@ -23,9 +23,9 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftalloc.core import work
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit, Feedback
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import WHOLE_PROVIDER, Circuit, Feedback
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Health, Provider

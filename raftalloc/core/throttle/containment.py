@@ -36,9 +36,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import PROBE_MS, WHOLE_PROVIDER, Circuit
-from raftalloc.core.model.throttle_events import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import PROBE_MS, WHOLE_PROVIDER, Circuit
+from raftalloc.core.model.throttling.throttle_events import (
     HealthEvent,
     LevelsLowered,
     ProviderBlocked,

@@ -30,10 +30,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from raftalloc.core.model import throttle
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
-from raftalloc.core.model.throttle import Throttled, add_costs, cost_dimension, subtract_costs
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
+    Throttled,
+    add_costs,
+    cost_dimension,
+    subtract_costs,
+)
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import Bucket, Limit
 from raftalloc.core.state.throttle.sleepers import awaited_scope, earmarked_scopes
 from raftalloc.core.throttle.buckets import is_pace

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftalloc.core.model.throttle import LimitSpec, Rate
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle import LimitSpec, Rate
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import MILLI, Limit, join_subject
 
 

@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     CLOSED,
     HALF_OPEN,
     OPEN,
@@ -29,7 +29,7 @@ from raftalloc.core.model.throttle import (
     Feedback,
     Throttled,
 )
-from raftalloc.core.model.throttle_events import (
+from raftalloc.core.model.throttling.throttle_events import (
     BreakerChanged,
     CallsReported,
     CircuitRemoved,

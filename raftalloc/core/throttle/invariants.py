@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
+from raftalloc.core.model.throttling.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers

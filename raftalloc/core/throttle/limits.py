@@ -11,7 +11,7 @@ from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     LIMITS_MAX,
     QUOTA_PREFIX,
     WHOLE_PROVIDER,
@@ -20,7 +20,7 @@ from raftalloc.core.model.throttle import (
     SetRateLimit,
     describe_limit,
 )
-from raftalloc.core.model.throttle_events import RateLimitDeleted, RateLimitSet
+from raftalloc.core.model.throttling.throttle_events import RateLimitDeleted, RateLimitSet
 from raftalloc.core.quota.agent_types import is_known_type
 from raftalloc.core.state.root import State
 from raftalloc.core.throttle import health

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.model.quota_spec import SECOND_MS
-from raftalloc.core.model.throttle import COST_MAX, REQUESTS, AdaptivePolicy, Circuit
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.model.throttling.throttle import COST_MAX, REQUESTS, AdaptivePolicy, Circuit
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import Provider, Traffic
 from raftalloc.core.throttle.callers import account_circuit
 from raftalloc.core.throttle.circuits import CIRCUITS_MAX

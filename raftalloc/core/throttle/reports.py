@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     NO_PROBE,
     Caller,
     Circuit,
@@ -26,7 +26,7 @@ from raftalloc.core.model.throttle import (
     Feedback,
     SettlePermit,
 )
-from raftalloc.core.model.throttle_events import ThrottleEvent
+from raftalloc.core.model.throttling.throttle_events import ThrottleEvent
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider

@@ -19,8 +19,8 @@ from typing import Final
 
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model.records import Outcome
-from raftalloc.core.model.throttle import AcquirePermit, DrawRate, Throttled
-from raftalloc.core.model.throttle_events import CallThrottled, RateDrawn
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate, Throttled
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.throttle import token_requests
 from raftalloc.core.throttle.callers import provider_name

@@ -14,11 +14,11 @@ from __future__ import annotations
 from typing import Final
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model import throttle
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import DropClaims, Throttled
-from raftalloc.core.model.throttle_events import ClaimDropped, RateDrawn
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import DropClaims, Throttled
+from raftalloc.core.model.throttling.throttle_events import ClaimDropped, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.state.throttle.sleepers import awaited_scope

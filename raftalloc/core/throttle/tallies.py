@@ -17,8 +17,8 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Final
 
-from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit
-from raftalloc.core.model.throttle_events import CallsReported, circuit_of
+from raftalloc.core.model.throttling.throttle import WHOLE_PROVIDER, Circuit
+from raftalloc.core.model.throttling.throttle_events import CallsReported, circuit_of
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.throttle.limits import Provider, Tally, Witness
 from raftalloc.core.throttle.circuits import Membership, breaker_path

@@ -12,8 +12,12 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Final, assert_never
 
-from raftalloc.core.model.throttle import DAY_MS, PROVIDER_SCOPE, UNRESERVED_SCOPE
-from raftalloc.core.model.throttle_events import HoldExpired, RateLimitSwept, ThrottleEvent
+from raftalloc.core.model.throttling.throttle import DAY_MS, PROVIDER_SCOPE, UNRESERVED_SCOPE
+from raftalloc.core.model.throttling.throttle_events import (
+    HoldExpired,
+    RateLimitSwept,
+    ThrottleEvent,
+)
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider, parse_circuit, split_subject

@@ -27,12 +27,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model import blockers, rejections, throttle
-from raftalloc.core.model.billing import BUDGET_HELD
+from raftalloc.core.model import rejections
+from raftalloc.core.model.accounting.billing import BUDGET_HELD
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import DONE, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     HOLD_MS,
     AcquirePermit,
     DrawRate,
@@ -43,7 +45,7 @@ from raftalloc.core.model.throttle import (
     min_costs,
     subtract_costs,
 )
-from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, HoldExpired, RateDrawn
 from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftalloc.api.v1 import pools_pb2
-from raftalloc.core.model.pools import REMOVING
+from raftalloc.core.model.fleet.pools import REMOVING
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 from raftalloc.integrations.autoscale.hooks import Hook, HookFailed, NodeChange

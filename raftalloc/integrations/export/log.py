@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.core.model.restores import JUMP_MIN, RESTORE_PRINCIPAL, lost_from_ms
+from raftalloc.core.model.cluster.restores import JUMP_MIN, RESTORE_PRINCIPAL, lost_from_ms
 from raftalloc.errors import Compacted, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.billing import BILLED_DIMENSIONS, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS, TOKEN_DIMENSIONS
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.postgres.usage import (
     HOUR_MS,

@@ -15,8 +15,8 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.credit import OutagePolicy
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
-from raftalloc.core.model.access import ALLOCATE
-from raftalloc.core.model.quota_spec import NO_WORKFLOW
+from raftalloc.core.model.cluster.access import ALLOCATE
+from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.balance import read_balance
 from raftalloc.integrations.proxy.errors import overloaded

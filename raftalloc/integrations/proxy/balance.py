@@ -12,7 +12,7 @@ from raftalloc.api.v1.quotas_pb2 import (
 )
 from raftalloc.client.model.budgets import BudgetStatus
 from raftalloc.client.rpc.status import is_unknown_field
-from raftalloc.core.model.quota_spec import qualify_workflow
+from raftalloc.core.model.quotas.quota_spec import qualify_workflow
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:

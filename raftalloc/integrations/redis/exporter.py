@@ -10,7 +10,7 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.restores import describe_loss
+from raftalloc.core.model.cluster.restores import describe_loss
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.export import availability
 from raftalloc.integrations.export.availability import to_json

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 from raftalloc.analytics.rollups.demand import requested_pool
 from raftalloc.analytics.waits import WaitHistogram
-from raftalloc.core.model import blockers
-from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import Allocate, Entry
-from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.events import DEADLINE, Granted, Queued, Refused, Withdrawn
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.resources.custom_kinds import is_kind
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import Blocker
 from raftalloc.errors import Compacted, InvalidRequest
 from raftalloc.replay.counterfactual.relief import CAPACITY_CAUSES, QUOTA_CAUSES, Relief
 from raftalloc.replay.counterfactual.runner import ASSUMPTIONS, Overrides, evaluate

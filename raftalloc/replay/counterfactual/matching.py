@@ -25,8 +25,8 @@ from raftalloc.core.model.events import (
     ReservationDefined,
     ReservationMade,
 )
-from raftalloc.core.model.pools import SetPool
-from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.fleet.pools import SetPool
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

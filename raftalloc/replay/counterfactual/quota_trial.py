@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.analytics.waits import WaitHistogram
 from raftalloc.core.decide.quotas import current_quota_node, with_adjustment
-from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quantities import unit_scale
+from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.server.convert import quotas
 from raftalloc.server.convert.events import detail_json
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.api.v1 import quotas_pb2
-    from raftalloc.core.model.adjustments import Adjustment
     from raftalloc.core.model.events import EventRecord
+    from raftalloc.core.model.quotas.adjustments import Adjustment
     from raftalloc.core.state.root import State
 
 LISTED_EVENTS_MAX: Final = 1_000

@@ -6,18 +6,18 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.decide.quotas import current_quota_node
-from raftalloc.core.model import blockers
 from raftalloc.core.model.commands import ApplyQuotas, RegisterNode, SetQuota
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.scheduling import blockers
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from raftalloc.core.model.blockers import Blocker
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.events import NodeRegistered
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.core.model.quota_spec import QuotaNode
+    from raftalloc.core.model.quotas.quota_spec import QuotaNode
+    from raftalloc.core.model.scheduling.blockers import Blocker
     from raftalloc.core.state.root import State
 
 CAPACITY_CAUSES: Final = (blockers.RESOURCE, blockers.POOL, blockers.DEDICATED_POOL)

@@ -47,12 +47,12 @@ from raftalloc.core.model.events import (
     ReservationMade,
     Withdrawn,
 )
-from raftalloc.core.model.node_assignments import Rebind, ReplaceVictims
-from raftalloc.core.model.pools import CREATE, SetPool
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.fleet.node_assignments import Rebind, ReplaceVictims
+from raftalloc.core.model.fleet.pools import CREATE, SetPool
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA
-from raftalloc.core.model.reservation_templates import ExtendSeries
-from raftalloc.core.model.throttle import AcquirePermit, DrawRate, SettlePermit
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate, SettlePermit
 from raftalloc.core.query import views
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.replay.counterfactual.matching import BaselineIndex, RequeueTracker, is_skipped

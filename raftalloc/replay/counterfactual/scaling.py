@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Cordon, MergeNode, RegisterNode, RemoveNode
 from raftalloc.core.model.events import DRAINING, NodeRegistered, NodeRemoved, NodeStateChanged
-from raftalloc.core.model.node_layers import to_plain_command
-from raftalloc.core.model.pools import ORDERED, ConfirmRemoval, PoolNodeChanged, ScalePool
+from raftalloc.core.model.fleet.node_layers import to_plain_command
+from raftalloc.core.model.fleet.pools import ORDERED, ConfirmRemoval, PoolNodeChanged, ScalePool
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -29,7 +29,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.saved_request import SavedRequest
+from raftalloc.core.model.scheduling.saved_request import SavedRequest
 from raftalloc.replay.offline.jobs import JobStatistics
 from raftalloc.replay.traces.workload import Submission
 

@@ -16,7 +16,7 @@ from raftalloc.core import machine
 from raftalloc.core.decide.pools.scaling import plan_scaling
 from raftalloc.core.model.commands import Command, RegisterNode
 from raftalloc.core.model.events import Ended, Event, Granted, NodeRegistered
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     ORDERED,
     POOLS_MAX,
     REMOVED,

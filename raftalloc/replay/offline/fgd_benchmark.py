@@ -30,8 +30,8 @@ from raftalloc.core.model.commands import (
     SwitchRules,
 )
 from raftalloc.core.model.events import EventRecord, WorkloadSet
-from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.scheduling.placement_spec import TypicalDemand
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.fleet import NodeSpec

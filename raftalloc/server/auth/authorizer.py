@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.access.authority import Authority
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
 from raftalloc.server import validation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.errors import Overloaded
 
 if TYPE_CHECKING:

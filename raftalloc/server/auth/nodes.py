@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core import work
 from raftalloc.core.access.targets import Target, node_target, registered_pool
-from raftalloc.core.model.access import MANAGE_NODES, MANAGE_POOLS
+from raftalloc.core.model.cluster.access import MANAGE_NODES, MANAGE_POOLS
 from raftalloc.core.model.commands import MergeNode
-from raftalloc.core.model.node_layers import AGENT, PROGRAM
+from raftalloc.core.model.fleet.node_layers import AGENT, PROGRAM
 from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:

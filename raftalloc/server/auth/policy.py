@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.access.authority import Grant, default_max_priority
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.state.access import INITIAL_BINDING
 
 if TYPE_CHECKING:

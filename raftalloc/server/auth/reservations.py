@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.access import protection
 from raftalloc.core.access.targets import Target
-from raftalloc.core.model.access import NON_PREEMPTIBLE, PROTECTED_DAYS_MAX
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.cluster.access import NON_PREEMPTIBLE, PROTECTED_DAYS_MAX
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.rejections import describe, suggest_remedy
 from raftalloc.errors import Forbidden
 from raftalloc.service import cron, series

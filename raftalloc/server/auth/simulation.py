@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.access.authority import Authority, Grant
 from raftalloc.core.access.targets import command_targets, work_targets
-from raftalloc.core.model import access, commands
+from raftalloc.core.model import commands
+from raftalloc.core.model.cluster import access
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.core import work
 from raftalloc.core.access.authority import default_max_priority
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.names import is_valid_name
 from raftalloc.server import validation

@@ -10,8 +10,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2 as pb
-from raftalloc.core.model.billing import COST_NANOS, NO_READING, CallsBilled, MeterReading
-from raftalloc.core.model.throttle import COST_MAX, REQUESTS, max_costs
+from raftalloc.core.model.accounting.billing import (
+    COST_NANOS,
+    NO_READING,
+    CallsBilled,
+    MeterReading,
+)
+from raftalloc.core.model.throttling.throttle import COST_MAX, REQUESTS, max_costs
 from raftalloc.core.throttle.billing import new_meter
 from raftalloc.core.throttle.budgets import has_cost_budget, is_budgeted, list_balances
 from raftalloc.core.throttle.callers import recorded_route
@@ -19,7 +24,7 @@ from raftalloc.server.validation import int_in_range
 
 if TYPE_CHECKING:
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.core.model.throttle_events import RateDrawn
+    from raftalloc.core.model.throttling.throttle_events import RateDrawn
     from raftalloc.core.state.root import State
 
 _TOTAL_MAX: Final = 1 << 62

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.analytics.rates import PICOS_PER_MICRO, RATE_MAX
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core import work
-from raftalloc.core.model.billing import BILLED_DIMENSIONS, INPUT, OUTPUT
-from raftalloc.core.model.costs import (
+from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS, INPUT, OUTPUT
+from raftalloc.core.model.accounting.costs import (
     LIST,
     PRICE_DATES_MAX,
     PRICES_MAX,
@@ -24,7 +24,7 @@ from raftalloc.core.model.costs import (
     SetPrices,
     TokenPrice,
 )
-from raftalloc.core.model.pricing import effective_times
+from raftalloc.core.model.accounting.pricing import effective_times
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation

@@ -19,7 +19,7 @@ from raftalloc.core import work
 from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
-from raftalloc.core.model.access import TokenIssued
+from raftalloc.core.model.cluster.access import TokenIssued
 from raftalloc.service.fsm.indexing import event_attributes
 
 if TYPE_CHECKING:

@@ -16,7 +16,6 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import AWAITING_NODE, Granted, Preempting
-from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import (
     NODE,
     display_unit,
@@ -24,6 +23,7 @@ from raftalloc.core.model.quantities import (
     kind_scope,
     unit_scale,
 )
+from raftalloc.core.model.quotas.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.rejections import (
     POOL_DEDICATED,
     RESERVATION_EXHAUSTED,

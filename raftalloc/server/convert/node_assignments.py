@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.core.model import node_assignments
+from raftalloc.core.model.fleet import node_assignments
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.query.restrictions import closed_pools, model_restrictions, restrictions
 from raftalloc.errors import InvalidRequest

@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.config.options import WEIGHT_MAX
-from raftalloc.core.model import commands, placement_spec
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model import commands
+from raftalloc.core.model.scheduling import placement_spec
+from raftalloc.core.model.scheduling.placement_spec import (
     NO_PLACEMENT_SPEC,
     Affinity,
     Alternative,

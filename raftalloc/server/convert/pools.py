@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from raftalloc.api.v1 import fleet_pb2, pools_pb2, types_pb2
 from raftalloc.core import work
-from raftalloc.core.model import pools
+from raftalloc.core.model.fleet import pools
 from raftalloc.core.model.quantities import NODE, kind_scope
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.query import pools as views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation

@@ -19,7 +19,15 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.adjustments import DEFAULT_COOLDOWN_MS
 from raftalloc.core import work
 from raftalloc.core.model import commands
-from raftalloc.core.model.adjustments import (
+from raftalloc.core.model.commands import WEIGHT_MAX, AdjustSpending, DelegateBudget
+from raftalloc.core.model.quantities import (
+    AMOUNT_MAX,
+    DURATION_MS_MAX,
+    KINDS_PER_REQUEST_MAX,
+    Vector,
+    unit_scale,
+)
+from raftalloc.core.model.quotas.adjustments import (
     BORROWING,
     CONDITIONS_MAX,
     COOLDOWN_MS_MIN,
@@ -38,10 +46,8 @@ from raftalloc.core.model.adjustments import (
     Adjustment,
     Condition,
 )
-from raftalloc.core.model.calendars import DAY_MS
-from raftalloc.core.model.commands import WEIGHT_MAX, AdjustSpending, DelegateBudget
-from raftalloc.core.model.gpu_models import is_model_kind
-from raftalloc.core.model.periods import (
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.quotas.periods import (
     AMOUNT_S_MAX,
     COST,
     DEFAULT_WARNINGS,
@@ -53,14 +59,7 @@ from raftalloc.core.model.periods import (
     ROLLING_MS_MIN,
     is_billed_kind,
 )
-from raftalloc.core.model.quantities import (
-    AMOUNT_MAX,
-    DURATION_MS_MAX,
-    KINDS_PER_REQUEST_MAX,
-    Vector,
-    unit_scale,
-)
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas.quota_spec import (
     ANY_VERSION,
     AT_ZERO_NAMES,
     BUDGETS_MAX,
@@ -74,6 +73,7 @@ from raftalloc.core.model.quota_spec import (
     QuotaSpec,
 )
 from raftalloc.core.model.rejections import NUMBER_MAX
+from raftalloc.core.model.resources.gpu_models import is_model_kind
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.errors import InvalidRequest

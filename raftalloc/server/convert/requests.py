@@ -18,13 +18,10 @@ from raftalloc.api import node_values
 from raftalloc.api.multiplex import WAITS_PER_CALL_MAX
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, types_pb2
 from raftalloc.core import work
-from raftalloc.core.model import commands, node_layers
-from raftalloc.core.model.calendars import PERIOD_NAMES
-from raftalloc.core.model.card_memory import CARD_MIB_MAX
+from raftalloc.core.model import commands
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.constraints import COMPARISONS, find_contradiction, parse_decimal
-from raftalloc.core.model.node_assignments import UNCHECKED_AMOUNT_MAX
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, GangRole, PlacementSpec
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.node_assignments import UNCHECKED_AMOUNT_MAX
 from raftalloc.core.model.quantities import (
     ATTRIBUTES_MAX,
     DEVICE_UNITS,
@@ -37,6 +34,18 @@ from raftalloc.core.model.quantities import (
     Vector,
     format_quantity,
     kind_scope,
+)
+from raftalloc.core.model.quotas.calendars import PERIOD_NAMES
+from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
+from raftalloc.core.model.scheduling.constraints import (
+    COMPARISONS,
+    find_contradiction,
+    parse_decimal,
+)
+from raftalloc.core.model.scheduling.placement_spec import (
+    NO_PLACEMENT_SPEC,
+    GangRole,
+    PlacementSpec,
 )
 from raftalloc.core.state.allocations.table import pack_devices
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
@@ -354,7 +363,7 @@ def parse_registration(
     """Convert a registration that replaces all of a node's values, or merges with them.
 
     A node keeps each source's values as a separate *layer*, and a merge changes only the sender's (see
-    `core.model.node_layers`). If a node agent reports 16 CPUs and an operator sets 12, the node has 12,
+    `core.model.fleet.node_layers`). If a node agent reports 16 CPUs and an operator sets 12, the node has 12,
     even after the agent's next report.
 
     - Discovery sends its report in `merge.discovered`, and its last one in `merge.previous`. The

@@ -18,15 +18,15 @@ from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.decide.reservations.templates import to_command
 from raftalloc.core.model import commands
-from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.rules import RULES_6
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_END,
     ON_WORKFLOW_START,
     FireTrigger,
 )
-from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.query import reservations as views
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest

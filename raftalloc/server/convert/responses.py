@@ -22,11 +22,11 @@ from raftalloc.core import work
 from raftalloc.core.model import records, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, READY, QueueSet
-from raftalloc.core.model.periods import format_unit_seconds
-from raftalloc.core.model.placement_spec import member_demands
 from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
+from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.core.model.rejections.messages import describe_unready, suggest_return
 from raftalloc.core.model.rejections.record import UnreadyNode
+from raftalloc.core.model.scheduling.placement_spec import member_demands
 from raftalloc.core.query import explain_preemption, views
 from raftalloc.core.query.explain import AWAITED, NODE_NOT_READY, PROMISED, RESERVED
 from raftalloc.core.query.rejection_details import add_rejection_details

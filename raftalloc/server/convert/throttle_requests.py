@@ -16,9 +16,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.v1 import throttle_pb2 as pb
-from raftalloc.core.model import throttle
-from raftalloc.core.model.billing import NO_READING
-from raftalloc.core.model.throttle import COST_MAX, DAY_MS, DIMENSIONS
+from raftalloc.core.model.accounting.billing import NO_READING
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import COST_MAX, DAY_MS, DIMENSIONS
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.throttle import fallback
 from raftalloc.errors import InvalidRequest

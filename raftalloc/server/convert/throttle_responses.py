@@ -6,8 +6,8 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2 as pb
-from raftalloc.core.model import throttle
 from raftalloc.core.model.rejections import NUMBER_MAX
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.throttle import describe, limit_statuses
 from raftalloc.core.state.throttle.limits import MILLI
 from raftalloc.core.throttle import fallback
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.model.records import Outcome
-    from raftalloc.core.model.throttle_events import RateDrawn
+    from raftalloc.core.model.throttling.throttle_events import RateDrawn
     from raftalloc.core.query.throttle import LimitStatus
     from raftalloc.core.state.root import State
     from raftalloc.core.state.throttle.limits import Health, Limit

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.machine_identity import BOOT_ID, HOSTNAME, card_uuids
-from raftalloc.core.model import node_layers
 from raftalloc.core.model.events import LOST, READY
+from raftalloc.core.model.fleet import node_layers
 from raftalloc.server.machines.duplicates import (
     is_from_program,
     other_nodes,

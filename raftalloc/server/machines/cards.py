@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.gpu_cards import CARD_MEMORY_ATTRIBUTE, MEMORY_ATTRIBUTE, card_attributes
-from raftalloc.core.model import node_layers
-from raftalloc.core.model.card_identity import CardId, identify_cards
+from raftalloc.core.model.fleet import node_layers
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX
+from raftalloc.core.model.resources.card_identity import CardId, identify_cards
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence

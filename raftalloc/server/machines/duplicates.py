@@ -13,8 +13,8 @@ from raftalloc.api.machine_identity import (
     shares_hardware,
 )
 from raftalloc.core import work
-from raftalloc.core.model import node_layers
-from raftalloc.core.model.card_identity import identify_cards, read_uuids
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.resources.card_identity import identify_cards, read_uuids
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

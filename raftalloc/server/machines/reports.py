@@ -11,9 +11,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.machine_identity import BOOT_ID, HOSTNAME
-from raftalloc.core.model import node_layers
-from raftalloc.core.model.card_identity import UUIDS_PREFIX
-from raftalloc.core.model.node_layers import AGENT, KUBERNETES, PROGRAM, STATIC, Layers, to_pairs
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.node_layers import (
+    AGENT,
+    KUBERNETES,
+    PROGRAM,
+    STATIC,
+    Layers,
+    to_pairs,
+)
+from raftalloc.core.model.resources.card_identity import UUIDS_PREFIX
 from raftalloc.server.machines.cards import arrange, read_cards, with_cards
 from raftalloc.server.machines.duplicates import is_from_program, other_nodes, reported_node
 

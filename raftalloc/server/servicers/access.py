@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.core.access.authority import Authority, Grant
 from raftalloc.core.access.targets import Target
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.errors import Forbidden
 from raftalloc.server import validation
 from raftalloc.server.convert import access as convert

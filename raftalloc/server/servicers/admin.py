@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 from raftalloc.api.v1 import admin_pb2, types_pb2
 from raftalloc.core import invariants
 from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
+from raftalloc.core.model.cluster.recovery import ResumeScheduling
 from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
-from raftalloc.core.model.operations import ConfirmTime, RecordBackup
-from raftalloc.core.model.recovery import ResumeScheduling
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.query.table_sizes import nearly_full_tables
 from raftalloc.core.state.root import RULES_VERSION

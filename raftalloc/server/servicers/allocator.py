@@ -11,7 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.access.owners import find_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
-from raftalloc.core.model.access import ALLOCATE
+from raftalloc.core.model.cluster.access import ALLOCATE
 from raftalloc.core.model.commands import Allocate, CloseSession, CommandEnvelope, OpenSession
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views

@@ -16,14 +16,15 @@ from raftalloc.core import work
 from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
 from raftalloc.core.decide.nodes import check_allocated_cards
-from raftalloc.core.model import commands, node_layers, rejections
-from raftalloc.core.model.access import ClaimNodes
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model import commands, rejections
+from raftalloc.core.model.cluster.access import ClaimNodes
 from raftalloc.core.model.events import NodeRegistered
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.required_rules import offered_kinds, required_rules
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import (

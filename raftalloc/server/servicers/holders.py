@@ -15,10 +15,10 @@ from raftalloc.api.labels import PROJECT_LABEL
 from raftalloc.api.v1 import types_pb2
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
-from raftalloc.core.model.access import VIEW
+from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.query.explain import NO_DEVICE, NO_PROVIDER
 from raftalloc.core.query.holders import (
     HOLDERS_MAX,

@@ -10,7 +10,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.core.fairshare import fair_tree
 from raftalloc.core.fairshare.entitlement import entitlements
 from raftalloc.core.model import rejections
-from raftalloc.core.model.quota_spec import qualify_workflow
+from raftalloc.core.model.quotas.quota_spec import qualify_workflow
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import agent_usage, views
 from raftalloc.core.quota.agent_types import merged_type

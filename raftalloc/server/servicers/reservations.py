@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core.access.targets import Target
 from raftalloc.core.model import rejections
-from raftalloc.core.model.access import TERMINATE
+from raftalloc.core.model.cluster.access import TERMINATE
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.errors import OutcomeUnknown, Unavailable

@@ -16,10 +16,10 @@ from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.core import work
 from raftalloc.core.access.scope import CLUSTER_WIDE
 from raftalloc.core.encoding.results import count_types, filter_by_type
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.costs import PricesSet
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.periods import ROLLING, period_end_ms
+from raftalloc.core.model.quotas.periods import ROLLING, period_end_ms
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError

@@ -12,7 +12,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import MEDIUM, PRIORITIES
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rules import RULES_3
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     BILLING,
     POLL_MS,
     AcquirePermit,

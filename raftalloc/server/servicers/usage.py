@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
-from raftalloc.core.model.custom_kinds import is_custom_kind
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.query import views
 from raftalloc.core.scheduler.model_choices import known_models
 from raftalloc.server import validation

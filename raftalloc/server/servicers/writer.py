@@ -14,6 +14,7 @@ from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.decide.costs import check_digest
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
+from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.commands import (
     CommandEnvelope,
     DelegateBudget,
@@ -21,11 +22,10 @@ from raftalloc.core.model.commands import (
     Terminate,
     Tick,
 )
-from raftalloc.core.model.costs import SetPrices
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.reservation_templates import FireTrigger
 from raftalloc.core.model.rules import RULES_4, RULES_6
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type

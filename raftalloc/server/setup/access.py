@@ -12,7 +12,7 @@ from raftalloc.client.model.requests import parse_priority
 from raftalloc.config import Config
 from raftalloc.config.document import suggest
 from raftalloc.config.source import Section
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, Command
 from raftalloc.core.model.rejections import UNKNOWN_BINDING
 from raftalloc.errors import Rejected

@@ -11,7 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from raftalloc.client.client import Client
 from raftalloc.config import Config
 from raftalloc.config.source import Section
-from raftalloc.core.model.access import LOCAL
+from raftalloc.core.model.cluster.access import LOCAL
 from raftalloc.core.model.commands import Command
 from raftalloc.errors import ConfigError
 

@@ -12,12 +12,14 @@ from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import Config
-from raftalloc.core.model import access, node_layers, quantities
+from raftalloc.core.model import quantities
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.custom_kinds import has_open_scope
-from raftalloc.core.model.node_assignments import UNPLACED
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.resources.custom_kinds import has_open_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.requests import parse_register_node
 from raftalloc.server.setup.handler import (

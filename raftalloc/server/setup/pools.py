@@ -11,9 +11,9 @@ from raftalloc.client.model.pools import PoolChange
 from raftalloc.client.model.requests import Policy
 from raftalloc.config import Config
 from raftalloc.config.source import Section
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import POLICY_NAMES, Command
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.pools import parse_set_pool
 from raftalloc.server.setup.handler import (

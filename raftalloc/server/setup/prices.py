@@ -12,9 +12,9 @@ from raftalloc.client.model.price_tables import parse_price_table
 from raftalloc.client.model.prices import FROM, Price, to_price_list
 from raftalloc.client.stubs.prices import rewrite_prices
 from raftalloc.config import Config
-from raftalloc.core.model import access
+from raftalloc.core.model.accounting.costs import LIST
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.costs import LIST
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.costs import parse_set_prices
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step

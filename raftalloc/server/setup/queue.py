@@ -13,7 +13,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.config import Config
 from raftalloc.config.options import Queue
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
 from raftalloc.server.convert.requests import parse_set_queue
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step

@@ -21,10 +21,10 @@ from raftalloc.client.model.quotas import (
 from raftalloc.config import Config
 from raftalloc.config.quotas import DEFAULT, ROOT, check_parents
 from raftalloc.config.source import Section
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, WEIGHT_ONE, Command
-from raftalloc.core.model.custom_kinds import is_custom_kind
-from raftalloc.core.model.periods import COST, budget_unit, format_unit_seconds
+from raftalloc.core.model.quotas.periods import COST, budget_unit, format_unit_seconds
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.server.convert import quotas as convert
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step, without_empty
 from raftalloc.values.quantities import vector_to_whole_units

@@ -21,10 +21,14 @@ from raftalloc.client.model.rate_limits import (
 from raftalloc.config import Config
 from raftalloc.config.quotas import DEFAULT, ROOT
 from raftalloc.config.source import Section
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.quantities import base_kind, unit_scale
-from raftalloc.core.model.throttle import AdaptivePolicy, BreakerPolicy, describe_allow_list
+from raftalloc.core.model.throttling.throttle import (
+    AdaptivePolicy,
+    BreakerPolicy,
+    describe_allow_list,
+)
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.throttle_requests import api_limit_names, parse_set_limit
 from raftalloc.server.setup.handler import (

@@ -14,7 +14,7 @@ from raftalloc.client.model.requests import Constraint, Operator, parse_constrai
 from raftalloc.client.model.reservations import build_reserve_request, is_earliest
 from raftalloc.config import Config
 from raftalloc.config.source import Section
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import MEDIUM, PRIORITY_NAMES, Command
 from raftalloc.core.model.rejections import WRONG_OWNER
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected

@@ -8,8 +8,8 @@ from google.protobuf import text_format
 
 from raftalloc.audit.catalog import DENIAL_CODES
 from raftalloc.core.encoding.results import filter_by_field
-from raftalloc.core.model import audit
-from raftalloc.core.model.audit import RecordCall
+from raftalloc.core.model.cluster import audit
+from raftalloc.core.model.cluster.audit import RecordCall
 from raftalloc.core.model.events import Refused
 from raftalloc.errors import RaftallocError, Unauthenticated
 from raftalloc.values.text import escape_invisible

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.model.quotas.calendars import PERIOD_NAMES
 from raftalloc.runtime.ports import RaftMember
 from raftalloc.server.setup.plan import Plan
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.analytics.rollups.reader import Reader
-    from raftalloc.core.model.costs import PricesSet
+    from raftalloc.core.model.accounting.costs import PricesSet
 
 
 def analyze(

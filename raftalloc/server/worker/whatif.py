@@ -13,7 +13,7 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import Allocate, Migrate
 from raftalloc.core.model.events import Event, Refused
-from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details

@@ -19,7 +19,7 @@ from raftalloc.audit.archive import SET_ASIDE_PREFIX, UNKNOWN_KEY, Blocks, Segme
 from raftalloc.audit.chain import ChainHead
 from raftalloc.audit.revocations import Revocation
 from raftalloc.core.codec import entries
-from raftalloc.core.model.restores import JUMP_MIN
+from raftalloc.core.model.cluster.restores import JUMP_MIN
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from raftalloc.runtime.system import start_thread
 from raftalloc.service.fsm.restores import find_restore_over

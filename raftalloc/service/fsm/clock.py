@@ -19,7 +19,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.operations import PLAUSIBLE_STEP_MS
+from raftalloc.core.model.cluster.operations import PLAUSIBLE_STEP_MS
 from raftalloc.service.fsm.outage_meter import OutageMeter
 from raftalloc.service.fsm.wall_clocks import WallClocks
 

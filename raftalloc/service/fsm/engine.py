@@ -31,10 +31,10 @@ from raftalloc.base.frozen import fast_init
 from raftalloc.core import machine, work
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
+from raftalloc.core.model.cluster.recovery import SchedulingPaused
 from raftalloc.core.model.commands import Renew, Resize
 from raftalloc.core.model.events import EntrySkipped, EventRecord
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.model.recovery import SchedulingPaused
 from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed

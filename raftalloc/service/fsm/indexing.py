@@ -37,7 +37,7 @@ from raftalloc.core.model.events import (
     Resized,
     RulesSwitched,
 )
-from raftalloc.core.model.pools import NodeMoved, PoolNodeChanged
+from raftalloc.core.model.fleet.pools import NodeMoved, PoolNodeChanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -1,6 +1,6 @@
 """Write the log entry of a restore, and find the indexes that it skipped.
 
-See `core.model.restores` for the size of the jump.
+See `core.model.cluster.restores` for the size of the jump.
 
 The entry comes from the proposer `system:restore`, and continues the hash chain. The Raft term
 jumps to the same number. The transport refuses a peer whose term is far from its own, unless one of
@@ -14,10 +14,15 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.audit.losses import Loss, find_loss
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
-from raftalloc.core.model.audit import CLUSTER, OK, RecordCall
+from raftalloc.core.model.cluster.audit import CLUSTER, OK, RecordCall
+from raftalloc.core.model.cluster.recovery import PauseScheduling
+from raftalloc.core.model.cluster.restores import (
+    JUMP_MIN,
+    LEASE_GRACE_MS,
+    RESTORE_PRINCIPAL,
+    restore_index,
+)
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Origin, TakeLead
-from raftalloc.core.model.recovery import PauseScheduling
-from raftalloc.core.model.restores import JUMP_MIN, LEASE_GRACE_MS, RESTORE_PRINCIPAL, restore_index
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.service.fsm.failures import EntryFailed
 

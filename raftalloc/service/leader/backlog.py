@@ -41,7 +41,7 @@ from raftalloc.core.model.commands import (
     Reserve,
     Resize,
 )
-from raftalloc.core.model.throttle import AcquirePermit
+from raftalloc.core.model.throttling.throttle import AcquirePermit
 
 if TYPE_CHECKING:
     import asyncio

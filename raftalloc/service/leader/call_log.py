@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.codec import entries
-from raftalloc.core.model.audit import CLUSTER, SYSTEM_PRINCIPAL, RecordCall
+from raftalloc.core.model.cluster.audit import CLUSTER, SYSTEM_PRINCIPAL, RecordCall
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Origin
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.errors import RaftallocError

@@ -26,7 +26,7 @@ from raftalloc.core.model.commands import (
     RenewWait,
     Tick,
 )
-from raftalloc.core.model.throttle import AcquirePermit, DrawRate
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

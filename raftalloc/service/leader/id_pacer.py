@@ -1,14 +1,14 @@
 """Limit the rate of new IDs and fencing tokens, so that a restore can jump past all of them.
 
 The limit is far above the rate of real grants. Only a flood of large job arrays, which take their
-IDs when they are queued, can reach it. See `core.model.restores`.
+IDs when they are queued, can reach it. See `core.model.cluster.restores`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.restores import ISSUED_PER_MS_MAX
+from raftalloc.core.model.cluster.restores import ISSUED_PER_MS_MAX
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State

@@ -23,7 +23,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.model import rejections
-from raftalloc.core.model.audit import CONFIG_PRINCIPAL
+from raftalloc.core.model.cluster.audit import CONFIG_PRINCIPAL
 from raftalloc.core.model.commands import (
     CRITICAL,
     LOW,

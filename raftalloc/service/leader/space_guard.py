@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model.commands import Allocate, DelegateBudget, Reserve
-from raftalloc.core.model.reservation_templates import FireTrigger
-from raftalloc.core.model.throttle import AcquirePermit
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
+from raftalloc.core.model.throttling.throttle import AcquirePermit
 from raftalloc.errors import Overloaded, RaftallocError
 from raftalloc.telemetry.logs import get_logger
 

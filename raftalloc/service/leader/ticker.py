@@ -6,9 +6,9 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
-from raftalloc.core.model.calendars import OFFSET_WARNING_MS
 from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
-from raftalloc.core.model.reservation_templates import ExtendSeries
+from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.service import series

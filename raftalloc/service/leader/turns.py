@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core import work
 from raftalloc.core.encoding.results import filter_by_type
-from raftalloc.core.model import throttle_events as events
 from raftalloc.core.model.events import LeaderTook
-from raftalloc.core.model.throttle import OPEN, WHOLE_PROVIDER, DropClaims
+from raftalloc.core.model.throttling import throttle_events as events
+from raftalloc.core.model.throttling.throttle import OPEN, WHOLE_PROVIDER, DropClaims
 from raftalloc.core.state.throttle.sleepers import group_of, place_of
 from raftalloc.core.throttle.budgets import awaited_holds
 from raftalloc.core.throttle.circuits import quota_chain
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from raftalloc.core.model.events import EventRecord
-    from raftalloc.core.model.throttle import Circuit
+    from raftalloc.core.model.throttling.throttle import Circuit
     from raftalloc.core.state.root import State
     from raftalloc.core.state.throttle.limits import Provider
     from raftalloc.core.state.throttle.sleepers import Group, Place

@@ -19,7 +19,7 @@ from raftalloc.service.timer_wheel import TimerWheel
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftalloc.core.model.throttle import DropClaims
+    from raftalloc.core.model.throttling.throttle import DropClaims
     from raftalloc.runtime.ports import Clock, Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from raftalloc.core.model.recovery import PAUSE_PREFIX
+from raftalloc.core.model.cluster.recovery import PAUSE_PREFIX
 from raftalloc.errors import DataDirectoryError
 from raftalloc.telemetry.logs import get_logger
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.audit.catalog import INDEX_KEY
 from raftalloc.audit.chain import ChainHead
 from raftalloc.core.codec import entries
-from raftalloc.core.model.restores import JUMP_MIN
+from raftalloc.core.model.cluster.restores import JUMP_MIN
 from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.service.fsm.event_log import INDEX_MAX, is_first_block
 from raftalloc.service.fsm.restores import last_index_before, stored_losses

@@ -30,9 +30,9 @@ from raftalloc.core.model.events import (
     Refused,
 )
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_GANG, FOR_NODE
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, Blocker, BlockerSets, Explanation
 from raftalloc.core.model.rejections import POOL_DEDICATED
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.query import views
 from raftalloc.core.query.blockers import find_blocker_sets

@@ -39,8 +39,8 @@ from raftalloc.analytics.run_times import Arrival
 from raftalloc.core import machine
 from raftalloc.core.model.commands import MEDIUM, Allocate, CommandEnvelope
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import DURATION_MS_MAX, GPU
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,
     load_saved_request,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
-from raftalloc.core.model.restores import JUMP_MIN
+from raftalloc.core.model.cluster.restores import JUMP_MIN
 from raftalloc.errors import (
     Compacted,
     InvalidRequest,

@@ -3,7 +3,7 @@
 from raftalloc.analytics.analysis import bottlenecks, cost, forecast
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.client.model.prices import build_price_list
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.server.convert.costs import parse_price_list
 from tests.analytics.analysis.recorded import EPOCH_MS
 

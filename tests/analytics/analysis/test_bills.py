@@ -9,7 +9,12 @@ from raftalloc.analytics.analysis import cost as cost_report
 from raftalloc.analytics.analysis.history import View
 from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest, CostRequest, TrendsRequest
 from raftalloc.core.model.commands import SwitchRules
-from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit, SettlePermit
+from raftalloc.core.model.throttling.throttle import (
+    AcquirePermit,
+    LimitSpec,
+    SetRateLimit,
+    SettlePermit,
+)
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, node

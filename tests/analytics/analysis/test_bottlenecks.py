@@ -13,12 +13,13 @@ from raftalloc.analytics.rollups import facts
 from raftalloc.analytics.rollups.budget_scopes import scoped_blocker
 from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest
 from raftalloc.core.access.scope import Scope
-from raftalloc.core.model import pools, throttle
-from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import MEDIUM, ApplyQuotas, Tick
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.blockers import Blocker
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.counterfactual.effect import replay_relief

@@ -20,7 +20,7 @@ from raftalloc.core.model.commands import (
     RemoveNode,
     Uncordon,
 )
-from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.replay.counterfactual.effect import replay_relief
 from tests.analytics.analysis.advice import causes, costs, for_pool, in_pool, outlook, removals
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog

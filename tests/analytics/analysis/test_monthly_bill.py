@@ -18,7 +18,7 @@ from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.model import commands
-from raftalloc.core.model.costs import ReportUse
+from raftalloc.core.model.accounting.costs import ReportUse
 from raftalloc.server.convert.costs import prices_to_proto
 from raftalloc.server.worker.analysis_tasks import analyze
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog

@@ -9,8 +9,13 @@ from raftalloc.analytics.analysis import forecast
 from raftalloc.analytics.analysis.history import View
 from raftalloc.analytics.analysis.projection import BudgetBalance, RecentCalls, fit_pattern, project
 from raftalloc.api.v1.analytics_pb2 import ForecastRequest
-from raftalloc.core.model import periods
-from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit, SettlePermit
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.throttling.throttle import (
+    AcquirePermit,
+    LimitSpec,
+    SetRateLimit,
+    SettlePermit,
+)
 from raftalloc.server.servicers.spending import budget_balances
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.core.support.budgets import set_prices, set_quota

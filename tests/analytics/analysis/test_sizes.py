@@ -7,7 +7,7 @@ import pytest
 from raftalloc.analytics.analysis import cost, efficiency
 from raftalloc.analytics.analysis.history import View
 from raftalloc.api.v1 import analytics_pb2 as pb
-from raftalloc.core.model.costs import ReportUse
+from raftalloc.core.model.accounting.costs import ReportUse
 from raftalloc.values.quantities import parse_limits
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.core.support.budgets import set_prices

@@ -11,9 +11,10 @@ from raftalloc.analytics.analysis.projection import BudgetBalance, exhaustion_ms
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.client.model.prices import build_price_list
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model import periods, throttle
+from raftalloc.core.model.accounting.costs import Price, ReportUse, SetPrices, TokenPrice
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
-from raftalloc.core.model.costs import Price, ReportUse, SetPrices, TokenPrice
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.throttling import throttle
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.costs import parse_price_list
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, EVERYTHING, HOUR, RecordedLog

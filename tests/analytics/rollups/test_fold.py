@@ -18,11 +18,11 @@ from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.client.model.usage import UsageReport
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.codec import entries
+from raftalloc.core.model.accounting.costs import UseReported
 from raftalloc.core.model.commands import Entry, MeasureNode, TakeLead, Tick
-from raftalloc.core.model.costs import UseReported
 from raftalloc.core.model.events import Ended, EventRecord, LeaderTook, Renewed
 from raftalloc.core.model.quantities import AMOUNT_MAX
-from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, HoldExpired, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.reports import report_to_proto

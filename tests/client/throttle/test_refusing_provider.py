@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from raftalloc import CallOutcome, ErrorScope, Priority
-from raftalloc.core.model.throttle import DeleteRateLimit
+from raftalloc.core.model.throttling.throttle import DeleteRateLimit
 from tests.client.throttle.harness import NAME, Cluster
 from tests.core.support.budgets import set_quota
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc import CallOutcome, Priority, Unavailable
-from raftalloc.core.model.throttle import DeleteRateLimit
+from raftalloc.core.model.throttling.throttle import DeleteRateLimit
 from tests.client.throttle.harness import NAME, Cluster, passed
 
 

@@ -13,11 +13,13 @@ from raftalloc.core.access.authority import Authority, Grant
 from raftalloc.core.access.quota_changes import review
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.decide.quotas import current_quota_node
-from raftalloc.core.model import access, adjustments, throttle
 from raftalloc.core.model import commands as c
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas import adjustments
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE
+from raftalloc.core.model.throttling import throttle
 from raftalloc.errors import Forbidden
 from raftalloc.server.auth.quotas import confine_change
 from tests.core.support.budgets import set_prices, set_quota

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from raftalloc.core.access.protection import peak_coverage_ms
-from raftalloc.core.model.access import Bind
+from raftalloc.core.model.cluster.access import Bind
 from raftalloc.core.model.commands import HIGH, CancelReservation, Origin, Tick
 from raftalloc.core.model.events import ReservationEnded, ReservationOpened
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.reservation_templates import FireTrigger, ReservationNotBooked
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger, ReservationNotBooked
 from raftalloc.core.state.reservations.protected_time import (
     WINDOWS_MAX,
     merge_windows,

@@ -4,12 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model import access, throttle
 from raftalloc.core.model import commands as c
-from raftalloc.core.model.placement_spec import Affinity, PlacementSpec, Spread
-from raftalloc.core.model.quota_spec import PREEMPT, REFUSE, Budget
-from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, REFUSE, Budget
 from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.scheduling.placement_spec import Affinity, PlacementSpec, Spread
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
+from raftalloc.core.model.throttling import throttle
 from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, quota, quota_with, reserve
 from tests.core.support.harness import Harness

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import HIGH, SetQuota
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.records import DONE

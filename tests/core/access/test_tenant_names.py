@@ -6,13 +6,13 @@ import pytest
 
 from raftalloc.core.fastpath import runner
 from raftalloc.core.model import commands
-from raftalloc.core.model.access import Bind, Unbind
+from raftalloc.core.model.cluster.access import Bind, Unbind
 from raftalloc.core.model.commands import HIGH, Origin
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import Affinity, PlacementSpec
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.placement_spec import Affinity, PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_WORKFLOW_END,
     ON_WORKFLOW_START,
     ReservationTriggered,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.access import Bind
+from raftalloc.core.model.cluster.access import Bind
 from raftalloc.core.model.commands import HIGH, Origin
 from raftalloc.core.model.records import DONE
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.throttle import explain, limit_statuses
 from tests.core.support.commands import quota
 from tests.core.support.harness import Harness

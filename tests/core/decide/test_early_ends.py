@@ -6,10 +6,10 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model import events as e
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import DRAIN, MoveNodes, SetPool
+from raftalloc.core.model.fleet.pools import DRAIN, MoveNodes, SetPool
 from raftalloc.core.model.rejections import RESERVATION_NOT_OPEN
 from raftalloc.core.model.rules import RULES_5
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 

@@ -21,7 +21,7 @@ from raftalloc.core.model.events import (
     ReservationAtRisk,
     ReservationMoved,
 )
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.query import reservations as reservation_views
 from tests.analytics.reference_ledger import Ledger
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve

@@ -23,7 +23,7 @@ from raftalloc.core.model.events import (
     ReservationEnded,
     ReservationMoved,
 )
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.explain import explain

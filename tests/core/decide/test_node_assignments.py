@@ -4,10 +4,10 @@ import pytest
 
 from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.events import Preempting, Spared
-from raftalloc.core.model.node_assignments import UNPLACED, Rebind, ReplaceVictims
-from raftalloc.core.model.node_layers import CLUSTER_ATTRIBUTE
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.fleet.node_assignments import UNPLACED, Rebind, ReplaceVictims
+from raftalloc.core.model.fleet.node_layers import CLUSTER_ATTRIBUTE
 from raftalloc.core.model.records import GRANTED, MUST_WAIT
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain_pending
 from raftalloc.core.query.restrictions import restrictions

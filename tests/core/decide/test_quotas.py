@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core import machine
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope, Entry, Release
 from raftalloc.core.model.events import Granted, QuotaDeleted, QuotaSet
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaPassed, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaPassed, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views

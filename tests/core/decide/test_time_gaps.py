@@ -7,14 +7,15 @@ import pytest
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.rollups.report import build_report
 from raftalloc.analytics.rollups.writer import Limits
-from raftalloc.core.model import commands, periods
+from raftalloc.core.model import commands
+from raftalloc.core.model.accounting.costs import Price, SetPrices
+from raftalloc.core.model.cluster.operations import ConfirmTime
+from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL
 from raftalloc.core.model.commands import Drain, SetQueue, TakeLead, Tick
-from raftalloc.core.model.costs import Price, SetPrices
 from raftalloc.core.model.events import Ended, Granted
-from raftalloc.core.model.operations import ConfirmTime
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
-from raftalloc.core.model.restores import RESTORE_PRINCIPAL
-from raftalloc.core.model.throttle_events import HoldExpired
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.throttling.throttle_events import HoldExpired
 from tests.analytics.rollups.support import fold_log, replay_ledger, totals
 from tests.core.oracle.budgets import start_of
 from tests.core.quota.support import budgets

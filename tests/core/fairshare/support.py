@@ -3,7 +3,7 @@
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.quotas.shares import to_millionths
 from tests.core.support.commands import allocate, vector

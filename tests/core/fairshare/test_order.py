@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Aged, Granted, Preempting
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, SetPool
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
 from raftalloc.core.model.rules import RULES_4, RULES_5
 from raftalloc.core.state.queue import agent_turns
 from tests.core.fairshare.support import FAIR_ORDERS, job, order, serve, share, team

@@ -4,8 +4,8 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, SetPool
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, node, provider, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
 from tests.marks import campaign, heavy_after_first

@@ -16,9 +16,9 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands, records
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Origin
 from raftalloc.core.model.events import Ended
-from raftalloc.core.model.periods import DAY
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.quotas.periods import DAY
 from raftalloc.core.model.records import Outcome
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import SEQUENCE_WINDOW
 from tests.core.support.commands import allocate, node, quota

@@ -12,10 +12,15 @@ from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Command, Constraint
 from raftalloc.core.model.events import Granted, Preempting, Promised
-from raftalloc.core.model.periods import DAY
-from raftalloc.core.model.placement_spec import Affinity, Alternative, PlacementSpec, Spread
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.periods import DAY
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
+from raftalloc.core.model.scheduling.placement_spec import (
+    Affinity,
+    Alternative,
+    PlacementSpec,
+    Spread,
+)
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.fastpath.support import events_of
 from tests.core.support.commands import allocate, node, provider, quota, vector

@@ -21,9 +21,9 @@ from raftalloc.core.model.commands import (
     Renew,
 )
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.periods import DAY, ROLLING
 from raftalloc.core.model.quantities import AMOUNT_MAX, DURATION_MS_MAX
-from raftalloc.core.model.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.periods import DAY, ROLLING
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from tests.core.fastpath.support import cpu, events_of, window
 from tests.core.support.commands import allocate, node, quota

@@ -31,10 +31,10 @@ from raftalloc.core.model.commands import (
     SwitchRules,
 )
 from raftalloc.core.model.events import Ended, Granted, ReservationMade
-from raftalloc.core.model.placement_spec import PlacementSpec, Toleration
-from raftalloc.core.model.pools import SetPool
-from raftalloc.core.model.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
-from raftalloc.core.model.reservation_templates import ON_WORKFLOW_END
+from raftalloc.core.model.fleet.pools import SetPool
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec, Toleration
+from raftalloc.core.model.scheduling.reservation_templates import ON_WORKFLOW_END
 from raftalloc.core.state.fleet import node_index
 from raftalloc.core.state.fleet.node_filters import FILTERS_MAX
 from raftalloc.core.state.root import RULES_VERSION, State

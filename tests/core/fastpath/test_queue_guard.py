@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.fastpath.runner import BUCKETS_PER_SETUP, MOVING_QUEUE_MS
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Promised, Unpromised
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.scheduler import admission
 from tests.core.fastpath.support import events_of, large, nodes_of, random_batch
 from tests.core.support.commands import allocate, node, quota, vector

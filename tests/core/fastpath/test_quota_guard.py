@@ -11,10 +11,10 @@ from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands
-from raftalloc.core.model.costs import Price, SetPrices
+from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.periods import COST, LIFETIME, ROLLING
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas.periods import COST, LIFETIME, ROLLING
+from raftalloc.core.model.quotas.quota_spec import (
     NO_COUNT_LIMIT,
     PREEMPT,
     REFUSE,

@@ -17,8 +17,8 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import IN, CommandEnvelope, Constraint, Entry
 from raftalloc.core.model.events import Ended, Granted, ReservationMoved
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.placement import lookahead, pipeline, timeline
 from raftalloc.core.placement.at_risk import awaited_rows
 from raftalloc.core.placement.invariants import check_reservation_caches

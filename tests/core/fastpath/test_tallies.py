@@ -7,11 +7,11 @@ import pytest
 from raftalloc.core.encoding.results import EventColumns
 from raftalloc.core.invariants import check
 from raftalloc.core.model import commands
-from raftalloc.core.model.costs import Price, SetPrices
+from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.events import BudgetReached, Ended, Granted
-from raftalloc.core.model.periods import COST
-from raftalloc.core.model.periods import DAY as DAILY
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.periods import COST
+from raftalloc.core.model.quotas.periods import DAY as DAILY
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.core.state.quotas import budgets
 from tests.core.fastpath.support import events_of

@@ -28,8 +28,8 @@ from raftalloc.core.model.commands import (
     RegisterNode,
     SwitchRules,
 )
-from raftalloc.core.model.constraints import find_contradiction, satisfies
 from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.scheduling.constraints import find_contradiction, satisfies
 from raftalloc.core.state.root import State
 
 TEXTS = ("a", "b", "1", "2", "3", "4")

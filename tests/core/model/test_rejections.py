@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 
 from raftalloc.core.decide import idempotency, kinds, nodes, quotas, sessions
-from raftalloc.core.model import access, commands, pools, rejections, throttle
+from raftalloc.core.model import commands, rejections
+from raftalloc.core.model.accounting.costs import ReportUse, SetPrices
+from raftalloc.core.model.cluster import access
+from raftalloc.core.model.cluster.recovery import PauseScheduling
 from raftalloc.core.model.commands import (
     AdjustSpending,
     CommandEnvelope,
@@ -17,14 +20,14 @@ from raftalloc.core.model.commands import (
     Origin,
     ReturnBudget,
 )
-from raftalloc.core.model.costs import ReportUse, SetPrices
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
-from raftalloc.core.model.recovery import PauseScheduling
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
-from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.quota import count_limit
 from raftalloc.core.scheduler import grants
 from raftalloc.core.scheduler.reservations.booking import search
@@ -432,7 +435,7 @@ THROTTLE_CAPS = {
         "limit",
     ),
     "THROTTLE_FULL of holders": (
-        "raftalloc.core.model.throttle.HOLDERS_MAX",
+        "raftalloc.core.model.throttling.throttle.HOLDERS_MAX",
         [throttle.AcquirePermit(caller(), permit, cost(1)) for permit in "abc"],
         rejections.HOLDER,
     ),

@@ -7,7 +7,7 @@ starvation and preemption check those decisions by brute force.
 from dataclasses import replace
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.queue_order import Pending
 from tests.core.oracle.quota_spec import agent_limits_of

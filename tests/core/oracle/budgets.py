@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model import events, periods
+from raftalloc.core.model import events
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed, Preempting
-from raftalloc.core.model.periods import EXHAUSTED
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.periods import EXHAUSTED
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
 from tests.core.oracle.delegations import Delegations
 
 if TYPE_CHECKING:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events, rejections
-from raftalloc.core.model.calendars import next_period_start
 from raftalloc.core.model.commands import CommandEnvelope, Entry
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     DRAINING,
     LOST,
@@ -23,6 +21,8 @@ from raftalloc.core.model.events import (
     NodeMeasured,
 )
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_NODE
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.quotas.calendars import next_period_start
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED, Outcome
 from tests.core.oracle import admission, migration, planned_starts, preemption, reservations
 from tests.core.oracle.queue_order import Pending

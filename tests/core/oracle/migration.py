@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import CommandEnvelope
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import CORDONED, DRAINING, READY
 from raftalloc.core.model.events.preemption import FOR_NODE
+from raftalloc.core.model.fleet.drains import DrainTried
 from tests.core.oracle import admission
 from tests.core.oracle.reference import Request, World, parts
 

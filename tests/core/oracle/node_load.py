@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import NodeMeasured
+from raftalloc.core.model.fleet.drains import DrainTried
 
 
 @dataclass

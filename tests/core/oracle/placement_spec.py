@@ -13,7 +13,7 @@ from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Allocate, Constraint, Entry
 from raftalloc.core.model.events import READY, Granted, Queued
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
     Affinity,

@@ -1,7 +1,7 @@
 """An independent model of pool isolation, built from events alone."""
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.pools import PoolDeleted, PoolEviction, PoolSet
+from raftalloc.core.model.fleet.pools import PoolDeleted, PoolEviction, PoolSet
 
 
 class IsolationAudit:

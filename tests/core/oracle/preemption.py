@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_GANG, FOR_NODE
-from raftalloc.core.model.saved_request import NO_REQUEUE
+from raftalloc.core.model.scheduling.saved_request import NO_REQUEUE
 from tests.core.oracle import admission
 from tests.core.oracle.admission import earliest_backfill_turn
 from tests.core.oracle.quota_spec import forest_of

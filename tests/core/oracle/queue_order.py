@@ -9,7 +9,7 @@ from typing import Any
 
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
+from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
 from tests.core.oracle import fair_share
 from tests.core.oracle.fair_tree import WORST, Ranking
 from tests.core.oracle.usage_history import UsageHistory

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
+from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
 from raftalloc.core.model.records import Quota
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views

@@ -7,7 +7,7 @@ from dataclasses import replace
 from raftalloc.core.decide.quotas import current_quota_node
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import Change
 from raftalloc.core.state.root import State
 from tests.core.support.commands import not_none

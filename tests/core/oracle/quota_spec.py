@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
+from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Request, World

@@ -15,7 +15,6 @@ from operator import eq
 
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Constraint
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     READY,
     BudgetDelegated,
@@ -27,8 +26,13 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec, TypicalDemand
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.scheduling.placement_spec import (
+    NO_PLACEMENT_SPEC,
+    PlacementSpec,
+    TypicalDemand,
+)
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
 from tests.core.oracle import fair_share
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.node_load import NodeLoad, Report

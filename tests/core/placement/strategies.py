@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 
 nodes = st.fixed_dictionaries(
     {"cpu": st.sampled_from([4000, 8000, 96_000, 1 << 50]), "memory": st.sampled_from([1, 8192, 1 << 43])},

@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import HOUR, MINUTE, Harness
 

@@ -4,8 +4,8 @@ import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, SPREAD, WORST_FIT, MeasureNode
 from raftalloc.core.model.events import Granted, ReservationMade
-from raftalloc.core.model.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.model.rules import RULES_6
+from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import HOUR, Harness
 

@@ -6,7 +6,7 @@ import pytest
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import LEAST_WASTE, RegisterNode
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.placement import fragmentation, label_counts, scorers
 from tests.core.support.commands import allocate
 from tests.core.support.harness import new_state

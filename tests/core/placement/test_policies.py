@@ -11,7 +11,7 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted, WorkloadSet
-from raftalloc.core.model.placement_spec import TypicalDemand
+from raftalloc.core.model.scheduling.placement_spec import TypicalDemand
 from raftalloc.core.placement.fragmentation import FragmentationModel
 from tests.core.oracle.reference import Request, World
 from tests.core.placement.strategies import COMBINED, demands, nodes

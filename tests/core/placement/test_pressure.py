@@ -9,8 +9,12 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands, events, records, rejections
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MeasureNode, SetQueue, Tick
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, Alternative, PlacementSpec
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_SPREAD,
+    Alternative,
+    PlacementSpec,
+)
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain
 from tests.core.support.commands import allocate, code_of, node, provider, reserve, vector

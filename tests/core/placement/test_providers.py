@@ -6,8 +6,8 @@ import pytest
 
 from raftalloc.core.model.commands import IN, Constraint, RemoveNode
 from raftalloc.core.model.events import Granted, ReservationMade
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.model.records import GRANTED, QUEUED
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from tests.core.support.commands import allocate, code_of, node, provider, reserve
 from tests.core.support.harness import Harness
 

@@ -11,7 +11,8 @@ from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, CommandEnvelope
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.records import FITS_NOW
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_LAYOUT_NAMES,
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
@@ -21,7 +22,6 @@ from raftalloc.core.model.placement_spec import (
     Spread,
     Toleration,
 )
-from raftalloc.core.model.records import FITS_NOW
 from raftalloc.core.query.explain import explain, explain_pending
 from tests.core.oracle.placement_spec import PlacementOracle
 from tests.core.support.replicas import AllReplicas

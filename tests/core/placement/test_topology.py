@@ -8,7 +8,9 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin
 from raftalloc.core.model.events import GANG_REDUCED, Granted, Withdrawn
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.records import NEVER_FITS, Change
+from raftalloc.core.model.rejections import Rejection, suggest_remedy
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_PACK,
     GANG_SPREAD,
     GANG_STRICT_PACK,
@@ -19,8 +21,6 @@ from raftalloc.core.model.placement_spec import (
     Spread,
     Toleration,
 )
-from raftalloc.core.model.records import NEVER_FITS, Change
-from raftalloc.core.model.rejections import Rejection, suggest_remedy
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain
 from raftalloc.core.query.rejection_details import add_rejection_details

@@ -4,7 +4,7 @@ from collections import Counter
 from copy import copy
 from dataclasses import replace
 
-from raftalloc.core.model.pools import REMOVING, AbandonOrder, ConfirmRemoval
+from raftalloc.core.model.fleet.pools import REMOVING, AbandonOrder, ConfirmRemoval
 from raftalloc.core.query import pools as pool_views
 from raftalloc.core.query.explain import explain_pending
 from tests.core.pools.harness import PoolHarness, elastic, machine

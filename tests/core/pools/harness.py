@@ -1,8 +1,7 @@
 """Helpers to define, inspect and scale pools."""
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     ORDERED,
     REMOVING,
     ConfirmRemoval,
@@ -10,7 +9,8 @@ from raftalloc.core.model.pools import (
     ScalePool,
     SetPool,
 )
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import pools as pool_views
 from tests.core.support.commands import allocate, node, split
 from tests.core.support.harness import DAY, MINUTE, Harness

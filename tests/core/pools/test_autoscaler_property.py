@@ -6,8 +6,7 @@ from collections import Counter
 import pytest
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     IDLE,
     ORDERED,
     REMOVED,
@@ -16,6 +15,7 @@ from raftalloc.core.model.pools import (
     ConfirmRemoval,
     PoolNodeChanged,
 )
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.query import pools as pool_views
 from tests.core.pools.harness import PoolHarness, elastic, machine, on, waiting
 from tests.core.support.commands import node, provider, quota, reserve

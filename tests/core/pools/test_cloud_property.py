@@ -6,8 +6,12 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD, Spread
 from raftalloc.core.model.records import REJECTED
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    Spread,
+)
 from tests.core.pools.cloud import GB, NEVER, Cloud, cloud_pool
 from tests.core.pools.harness import on, waiting
 from tests.core.support.commands import node

@@ -5,8 +5,8 @@ import pytest
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Origin
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.query.blockers import find_blocker_sets
 from tests.core.pools.harness import PoolHarness, member, on, pool, waiting
 from tests.core.support.commands import allocate, code_of, node, quota, reserve

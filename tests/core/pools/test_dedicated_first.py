@@ -4,9 +4,13 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, ReservationMade
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD, PlacementSpec
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, SetPool
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
 from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    PlacementSpec,
+)
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import HOUR, Harness
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     AbandonOrder,
     ConfirmRemoval,
     DeletePool,

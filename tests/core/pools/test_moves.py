@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.pools import DRAIN, KEEP, PREEMPT, MoveNodes, NodeMoved
+from raftalloc.core.model.fleet.pools import DRAIN, KEEP, PREEMPT, MoveNodes, NodeMoved
 from tests.core.pools.harness import PoolHarness, member, on, pool, waiting
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import HOUR, MINUTE

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core import work
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.pools import DRAIN, PREEMPT, MoveNodes, ScalePool
+from raftalloc.core.model.fleet.pools import DRAIN, PREEMPT, MoveNodes, ScalePool
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.query import pools as pool_views
 from raftalloc.core.state.root import RULES_VERSION, State

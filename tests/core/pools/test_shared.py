@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.decide.pools import definitions as decide_pools
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.pools import DeletePool, PoolSet, SetPool
+from raftalloc.core.model.fleet.pools import DeletePool, PoolSet, SetPool
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import pools as pool_views
 from tests.core.pools.harness import PoolHarness, elastic, member, on, pool, waiting

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
     Affinity,

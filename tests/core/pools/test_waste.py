@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 
 from raftalloc.core.model import events
+from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT
-from raftalloc.core.model.costs import Price, SetPrices
-from raftalloc.core.model.placement_spec import Spread
+from raftalloc.core.model.scheduling.placement_spec import Spread
 from tests.core.pools.cloud import NEVER, Cloud, cloud_pool
 from tests.core.pools.harness import on, waiting
 from tests.core.support.commands import allocate, node, reserve

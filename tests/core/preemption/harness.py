@@ -2,7 +2,7 @@
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Preempting
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, vector
 from tests.core.support.harness import HOUR, Harness
 from tests.core.support.replicas import AllReplicas

@@ -1,7 +1,7 @@
 """Random clusters and requests for property tests."""
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_LAYOUT_NAMES,
     Affinity,
     Alternative,

@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import PREEMPTED, Ended, Preempting, Spared
-from raftalloc.core.model.quota_spec import QuotaOverrun
+from raftalloc.core.model.quotas.quota_spec import QuotaOverrun
 from raftalloc.core.model.rejections import QUOTA_EXCEEDED
 from tests.core.preemption.harness import low, urgent
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with

@@ -14,8 +14,8 @@ from raftalloc.core.model.commands import (
     SetQueue,
 )
 from raftalloc.core.model.events import Granted, Preempting, Queued
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.core.support.commands import allocate, node, vector
 from tests.core.support.harness import DAY, HOUR, Harness
 from tests.marks import campaign

@@ -4,11 +4,11 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Queued
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
+from raftalloc.core.model.scheduling.placement_spec import (
     Affinity,
     PlacementSpec,
 )
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from raftalloc.core.query.explain import explain_pending
 from raftalloc.server.convert.responses import blocker_to_proto
 from tests.core.preemption.harness import GRACE, PreemptionHarness, low, quotas, team, urgent

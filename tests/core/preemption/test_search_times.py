@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Preempting, Sought
-from raftalloc.core.model.quota_spec import QuotaOverrun
+from raftalloc.core.model.quotas.quota_spec import QuotaOverrun
 from raftalloc.core.model.rules import RULES, RULES_5
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.preemption.harness import low, quotas, team, urgent

@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.query import agent_usage, views
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage

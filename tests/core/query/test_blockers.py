@@ -15,7 +15,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Constraint, Origin
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, Blocker, BlockerSets, Change
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State

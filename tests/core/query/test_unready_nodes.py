@@ -4,7 +4,7 @@ import random  # noqa: TID251 - seeded
 
 import pytest
 
-from raftalloc.core.model import placement_spec, rejections
+from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
     MEDIUM,
     Allocate,
@@ -17,8 +17,9 @@ from raftalloc.core.model.commands import (
     Reserve,
     Uncordon,
 )
-from raftalloc.core.model.node_layers import CORDON_ATTRIBUTE
+from raftalloc.core.model.fleet.node_layers import CORDON_ATTRIBUTE
 from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.scheduling import placement_spec
 from raftalloc.core.query.explain import NODE_NOT_READY, explain
 from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.harness import Harness

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE

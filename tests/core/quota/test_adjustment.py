@@ -7,17 +7,17 @@ import pytest
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import next_due_ms
-from raftalloc.core.model.adjustments import (
+from raftalloc.core.model.commands import ApplyQuotas, Cancel, DeleteQuota, Release, SetQuota, Tick
+from raftalloc.core.model.events import QuotaSet
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quotas.adjustments import (
     REPLACED,
     Adjustment,
     AdjustmentEnded,
     QuotaAdjusted,
     apply_adjustments,
 )
-from raftalloc.core.model.commands import ApplyQuotas, Cancel, DeleteQuota, Release, SetQuota, Tick
-from raftalloc.core.model.events import QuotaSet
-from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import Quota
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain_pending

@@ -6,8 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.model import periods
-from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import Release, Renew, SetQueue, Tick
 from raftalloc.core.model.events import (
     BudgetReached,
@@ -17,8 +15,10 @@ from raftalloc.core.model.events import (
     Preempting,
     Spared,
 )
-from raftalloc.core.model.periods import DAY, EXHAUSTED, MONTH, ROLLING, WEEK
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.quotas.periods import DAY, EXHAUSTED, MONTH, ROLLING, WEEK
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.preemption import over_budget
 from raftalloc.core.state.quotas.accounts import Account

@@ -5,10 +5,13 @@ import pytest
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import next_due_ms
-from raftalloc.core.model import access, commands, pools, throttle
+from raftalloc.core.model import commands
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.events import QuotaDeleted
+from raftalloc.core.model.fleet import pools
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.rules import RULES_3, RULES_4
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.table_sizes import nearly_full_tables
 from raftalloc.core.quota import collection
 from tests.core.support.budgets import set_quota, spent

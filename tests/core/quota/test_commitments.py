@@ -6,10 +6,10 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.periods import DAY, ROLLING
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.periods import DAY, ROLLING
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.quota.support import HOUR, budgets
 from tests.core.support.commands import allocate, code_of, node, provider, reserve, vector

@@ -17,10 +17,10 @@ from raftalloc.core.model.commands import (
     Tick,
 )
 from raftalloc.core.model.events import DelegationEnded
-from raftalloc.core.model.periods import DAY
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.periods import DAY
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.rejections import describe
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.core.support.commands import allocate, code_of, node
 from tests.core.support.harness import Harness
 from tests.core.support.walk import TYPES, Walk

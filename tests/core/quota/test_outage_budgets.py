@@ -1,8 +1,8 @@
 """An outage spends a budget only until the work was due to end."""
 
 from raftalloc.core.model.commands import TakeLead
-from raftalloc.core.model.periods import MONTH
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.periods import MONTH
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import GRANTED
 from tests.core.quota.support import CPU_HOUR, budgets
 from tests.core.support.commands import allocate, code_of, node

@@ -6,8 +6,8 @@ from raftalloc.core.model.commands import ALL_NODES, CRITICAL, HIGH, LOW, Cancel
 from raftalloc.core.model.events import Granted, Preempting, ReservationMade
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.rejections import NO_CAPACITY
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.scheduler.reservations.booking import backlog
 from raftalloc.core.scheduler.reservations.booking.plans_ahead import LATE_START_MS
 from tests.core.support.commands import allocate, code_of, node, quota, reserve

@@ -13,7 +13,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.rejections import NO_CAPACITY, RESERVATION_AT_RISK
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from tests.core.pools.harness import STARTUP, PoolHarness, elastic, waiting
 from tests.core.support.commands import allocate, code_of, node, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, CommandEnvelope, SetQueue
 from raftalloc.core.model.events import ReservationMade
-from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.commands import (
     allocate,

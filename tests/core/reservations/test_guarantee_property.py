@@ -13,7 +13,7 @@ from raftalloc.core.model.events import (
     ReservationEnded,
     ReservationMade,
 )
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_START,
     ExtendSeries,

@@ -24,9 +24,9 @@ from raftalloc.core.model.events import (
     Queued,
     Spared,
 )
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness

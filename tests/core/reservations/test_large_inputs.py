@@ -6,7 +6,7 @@ from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import MarkLost
 from raftalloc.core.model.events import Granted, ReservationMade
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_WORKFLOW_END,
     TEMPLATES_MAX,
     ExtendSeries,

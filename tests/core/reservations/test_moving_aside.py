@@ -4,8 +4,8 @@ from raftalloc.core.model.commands import CRITICAL, IN, LOW, Constraint
 from raftalloc.core.model.events import ReservationMade, ReservationMoved
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import NO_CAPACITY
-from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from tests.core.support.commands import allocate, code_of, node, provider, reserve
 from tests.core.support.harness import DAY, HOUR, Harness
 

@@ -8,7 +8,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CancelReservation, Origin
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, Harness
 

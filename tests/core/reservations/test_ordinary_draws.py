@@ -17,10 +17,10 @@ from raftalloc.core.model.commands import (
     SwitchRules,
 )
 from raftalloc.core.model.events import Ended, Granted, Preempting, Promised
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, MUST_WAIT, QUEUED
-from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.query.explain import explain_pending
 from raftalloc.core.query.views import allocation

@@ -5,7 +5,6 @@ from itertools import pairwise
 
 import pytest
 
-from raftalloc.core.model import periods
 from raftalloc.core.model.commands import (
     ALL_NODES,
     CRITICAL,
@@ -18,11 +17,12 @@ from raftalloc.core.model.commands import (
     Uncordon,
 )
 from raftalloc.core.model.events import Granted, ReservationMade
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, NO_CAPACITY, QUOTA_EXCEEDED
-from raftalloc.core.model.reservation_templates import ReservationNotBooked
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import ReservationNotBooked
 from raftalloc.service.series import due_extensions
 from tests.core.pools.harness import waiting
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve

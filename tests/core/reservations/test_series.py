@@ -5,7 +5,7 @@ import pytest
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CancelReservation, CommandEnvelope, Origin
 from raftalloc.core.model.events import Granted, ReservationEnded, ReservationMade
-from raftalloc.core.model.reservation_templates import ExtendSeries, ReservationNotBooked
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, ReservationNotBooked
 from raftalloc.core.query.reservations import count_unbooked, reservations, template
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness

@@ -21,8 +21,8 @@ from raftalloc.core.model.events import (
     ReservationEnded,
     ReservationMade,
 )
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
 from raftalloc.core.query.reservations import reservation, reservations
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import HOUR, MINUTE, Harness

@@ -15,8 +15,12 @@ from raftalloc.core.model.commands import (
     SetQuota,
 )
 from raftalloc.core.model.events import Granted, Resized, Withdrawn
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, Alternative, PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, GRANTED, MUST_WAIT, QUEUED
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_SPREAD,
+    Alternative,
+    PlacementSpec,
+)
 from raftalloc.core.query.explain import explain, explain_pending
 from tests.core.support.commands import (
     allocate,

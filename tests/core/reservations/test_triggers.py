@@ -14,7 +14,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.events import Ended, ReservationEnded, ReservationMade
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_END,
     ON_WORKFLOW_START,

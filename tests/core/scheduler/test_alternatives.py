@@ -15,8 +15,8 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.events import Granted, Preempting, Promised
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, Blocker, BlockerSets, Change
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.query import explain
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State

@@ -10,8 +10,8 @@ from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.cli.request_options import parse_terms
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain, explain_pending

@@ -7,15 +7,15 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Release, SetQueue, Tick
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.records import QUEUED
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_PACK,
     Affinity,
     Alternative,
     PlacementSpec,
     Spread,
 )
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.model.records import QUEUED
 from raftalloc.core.scheduler.screening import pruning
 from tests.core.support.commands import allocate, node, provider, reserve, vector
 from tests.core.support.harness import Harness

@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CRITICAL, LOW
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.state.queue import pending as queue
 from tests.core.support.commands import allocate, node, not_none

@@ -7,17 +7,17 @@ import pytest
 from raftalloc.api.gpu_cards import card_sizes
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model import commands
-from raftalloc.core.model.card_memory import read_sizes
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS
+from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.resources.card_memory import read_sizes
+from raftalloc.core.model.rules import RULES_6
+from raftalloc.core.model.scheduling.placement_spec import (
     NO_PLACEMENT_SPEC,
     Alternative,
     GangRole,
     PlacementSpec,
 )
-from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS
-from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.query.explain import explain
 from tests.core.preemption.harness import PreemptionHarness, low, urgent
 from tests.core.support.commands import allocate, code_of, node, quota, reserve

@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.core.codec import entries
 from raftalloc.core.fastpath.eligibility import Batch
+from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.commands import (
     HIGH,
     LOWER_PRIORITY,
@@ -16,7 +17,6 @@ from raftalloc.core.model.commands import (
     TakeLead,
 )
 from raftalloc.core.model.events import Granted, Preempting, Withdrawn
-from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.service.reads.forecast import forecast
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import HOUR, MINUTE, SECOND, Harness

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftalloc.core.model.quota_spec import Budget, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaSpec
 from raftalloc.core.state.quotas.budgets import Budgets
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from raftalloc.core.model.events import Promised
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rules import RULES, RULES_3, RULES_4
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.state.queue import plans
 from raftalloc.core.state.queue.plans import PlanKind, build_planned_start, build_wait_plan
 

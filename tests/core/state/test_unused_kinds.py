@@ -3,14 +3,14 @@
 import pytest
 
 from raftalloc.core.model import rejections
+from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.commands import MeasureNode, RegisterNode, SetQueue, SetQuota
-from raftalloc.core.model.costs import Price, SetPrices
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
-from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.core.model.quantities import BASE_KINDS, KINDS_MAX
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import Harness
 

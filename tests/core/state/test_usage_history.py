@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from raftalloc.core.fairshare import hierarchy
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands
-from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
 from raftalloc.core.model.commands import SetQueue
 from raftalloc.core.model.events import PastReset, QueueSet
+from raftalloc.core.model.quotas.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
 from raftalloc.core.query import views
 from raftalloc.core.state.quotas.usage_history import (
     DEFAULT_HALF_LIFE_MS,

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftalloc.core.model import adjustments as rules
 from raftalloc.core.model import commands
-from raftalloc.core.model.adjustments import Adjustment, Condition
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas import adjustments as rules
+from raftalloc.core.model.quotas.adjustments import Adjustment, Condition
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import vector
 from tests.core.support.walk import LIMITS, ONE_IN_EIGHT, ONE_IN_FOUR, ONE_IN_TWO, QUOTAS, Walk
 from tools.support.choices import RandomSource

@@ -8,11 +8,14 @@ from types import FunctionType, MethodType
 import numpy as np
 
 from raftalloc.core.machine import apply, next_due_ms
-from raftalloc.core.model import access, commands, pools, throttle
-from raftalloc.core.model.billing import MeterReading
+from raftalloc.core.model import commands
+from raftalloc.core.model.accounting.billing import MeterReading
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import CommandEnvelope, Entry
-from raftalloc.core.model.placement_spec import PlacementSpec, Spread
+from raftalloc.core.model.fleet import pools
 from raftalloc.core.model.records import REJECTED
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec, Spread
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, node, provider, reserve

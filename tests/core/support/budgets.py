@@ -4,7 +4,7 @@ from raftalloc.api.v1.analytics_pb2 import SetPricesRequest
 from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest
 from raftalloc.client.model.prices import build_price_list
 from raftalloc.client.model.quotas import parse_quota_node
-from raftalloc.core.model.periods import budget_unit
+from raftalloc.core.model.quotas.periods import budget_unit
 from raftalloc.server.convert.costs import parse_set_prices
 from raftalloc.server.convert.quotas import parse_apply_quotas
 

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.quantities import Vector, base_kind, is_valid_kind
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED, Outcome
 
 T = TypeVar("T")

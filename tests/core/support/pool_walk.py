@@ -3,8 +3,7 @@
 import random  # noqa: TID251 - seeded
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.placement_spec import Affinity, Alternative, PlacementSpec, Spread
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     DRAIN,
     KEEP,
     ORDERED,
@@ -15,8 +14,14 @@ from raftalloc.core.model.pools import (
     MoveNodes,
     ScalePool,
 )
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import (
+    Affinity,
+    Alternative,
+    PlacementSpec,
+    Spread,
+)
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from tests.core.pools.harness import elastic, machine, pool
 from tests.core.support.commands import allocate, node, quota, reserve, vector
 from tests.core.support.harness import HOUR, MINUTE

@@ -20,9 +20,17 @@ from raftalloc.core.model.commands import (
     Terminate,
     Uncordon,
 )
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, Alternative, PlacementSpec
-from raftalloc.core.model.quota_spec import Budget
-from raftalloc.core.model.reservation_templates import TRIGGER_NAMES, ExtendSeries, FireTrigger
+from raftalloc.core.model.quotas.quota_spec import Budget
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_SPREAD,
+    Alternative,
+    PlacementSpec,
+)
+from raftalloc.core.model.scheduling.reservation_templates import (
+    TRIGGER_NAMES,
+    ExtendSeries,
+    FireTrigger,
+)
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve, vector
 from tests.core.support.harness import MINUTE, Harness
 from tools.simulation.rng import RandomSource

@@ -5,9 +5,9 @@ from random import Random  # noqa: TID251 - seeded
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import ApplyQuotas, Constraint, SetQueue
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
-from raftalloc.core.model.pools import SetPool
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.fleet.pools import SetPool
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from tests.core.support.commands import allocate, node, provider, reserve, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND
 

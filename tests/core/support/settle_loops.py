@@ -1,8 +1,8 @@
 """Commands that once made `settle` loop."""
 
 from raftalloc.core.model import commands as c
-from raftalloc.core.model.periods import DAY as DAILY
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
+from raftalloc.core.model.quotas.periods import DAY as DAILY
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
 from tests.core.support.commands import allocate, node, quota_with, reserve
 from tests.core.support.harness import DAY, Harness
 

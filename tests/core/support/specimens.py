@@ -4,31 +4,11 @@ from __future__ import annotations
 
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
-from raftalloc.core.model import (
-    access,
-    commands,
-    costs,
-    events,
-    node_assignments,
-    operations,
-    pools,
-    recovery,
-    throttle,
-    throttle_events,
-)
-from raftalloc.core.model import reservation_templates as templates
-from raftalloc.core.model.adjustments import (
-    FLEET,
-    LIMIT,
-    OVER,
-    Adjustment,
-    AdjustmentEnded,
-    Condition,
-    QuotaAdjusted,
-    Reason,
-)
-from raftalloc.core.model.audit import CallRecorded, RecordCall
-from raftalloc.core.model.billing import CallsBilled, MeterReading
+from raftalloc.core.model import commands, events
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.accounting.billing import CallsBilled, MeterReading
+from raftalloc.core.model.cluster import access, operations, recovery
+from raftalloc.core.model.cluster.audit import CallRecorded, RecordCall
 from raftalloc.core.model.commands import (
     Command,
     CommandEnvelope,
@@ -39,7 +19,6 @@ from raftalloc.core.model.commands import (
     Origin,
     ReturnBudget,
 )
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     BudgetDelegated,
     BudgetReached,
@@ -49,8 +28,30 @@ from raftalloc.core.model.events import (
     EventRecord,
     NodeMeasured,
 )
-from raftalloc.core.model.periods import ROLLING
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.fleet import node_assignments, pools
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.quotas.adjustments import (
+    FLEET,
+    LIMIT,
+    OVER,
+    Adjustment,
+    AdjustmentEnded,
+    Condition,
+    QuotaAdjusted,
+    Reason,
+)
+from raftalloc.core.model.quotas.periods import ROLLING
+from raftalloc.core.model.quotas.quota_spec import (
+    PREEMPT,
+    Budget,
+    QuotaBurst,
+    QuotaNode,
+    QuotaOverrun,
+    QuotaPassed,
+    QuotaSpec,
+)
+from raftalloc.core.model.scheduling import reservation_templates as templates
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_SPREAD,
     Affinity,
     Alternative,
@@ -60,17 +61,9 @@ from raftalloc.core.model.placement_spec import (
     Toleration,
     TypicalDemand,
 )
-from raftalloc.core.model.quota_spec import (
-    PREEMPT,
-    Budget,
-    QuotaBurst,
-    QuotaNode,
-    QuotaOverrun,
-    QuotaPassed,
-    QuotaSpec,
-)
-from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.scheduling.saved_request import RequeueSpec, SavedRequest
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.throttling import throttle, throttle_events
 from raftalloc.core.state.quotas.delegations import EXPIRED
 from raftalloc.core.state.root import State
 from tests.core.support.commands import allocate, node, provider, quota, reserve

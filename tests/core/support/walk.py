@@ -19,10 +19,9 @@ from raftalloc.core.model.commands import (
     Origin,
     ReturnBudget,
 )
-from raftalloc.core.model.periods import DAY, MONTH, WEEK
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas.periods import DAY, MONTH, WEEK
+from raftalloc.core.model.quotas.quota_spec import (
     NO_COUNT_LIMIT,
     PREEMPT,
     REFUSE,
@@ -30,6 +29,7 @@ from raftalloc.core.model.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.quota import adjustment
 from tests.core.oracle.reference import World
 from tests.core.support.commands import vector

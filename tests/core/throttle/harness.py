@@ -5,9 +5,9 @@ from itertools import count
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.invariants import check
-from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.records import DONE, REJECTED
+from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.throttle import explain, limit_statuses
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.core.throttle.token_requests import throttled_by

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model.billing import MeterReading
+from raftalloc.core.model.accounting.billing import MeterReading
 from raftalloc.core.model.commands import TakeLead
 from raftalloc.core.model.events import BudgetReached, Granted
 from raftalloc.core.model.records import DONE, QUEUED
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     AcquirePermit,
     DrawRate,
     Feedback,

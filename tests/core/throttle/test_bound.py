@@ -6,10 +6,10 @@ from random import Random  # noqa: TID251 - seeded
 
 import pytest
 
-from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import HIGH, TakeLead
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     FALLBACK_MS,
     AdaptivePolicy,
     BreakerPolicy,

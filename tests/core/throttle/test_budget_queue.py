@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core.model.commands import HIGH, LOW, TakeLead
-from raftalloc.core.model.throttle import DropClaims
+from raftalloc.core.model.throttling.throttle import DropClaims
 from raftalloc.core.throttle.sleepers import sleep_ms
 from tests.core.support.budgets import set_quota
 from tests.core.support.harness import HOUR, SECOND

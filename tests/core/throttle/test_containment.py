@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import SwitchRules
-from raftalloc.core.model.throttle import Feedback, ResumeProvider, SettlePermit
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import Feedback, ResumeProvider, SettlePermit
 from raftalloc.core.query.throttle import describe, limit_statuses
 from tests.core.support.commands import quota
 from tests.core.support.harness import DAY, MINUTE, SECOND

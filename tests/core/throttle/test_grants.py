@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model.commands import CRITICAL, Drain, Origin, Release, Resize
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     FALLBACK_MS,
     HOLD_MS,
     Feedback,

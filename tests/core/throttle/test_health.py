@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import (
     HOLD_MS,
     AdaptivePolicy,
     BreakerPolicy,
@@ -12,7 +12,7 @@ from raftalloc.core.model.throttle import (
     SettlePermit,
     Throttled,
 )
-from raftalloc.core.model.throttle_events import BreakerChanged, RateAdapted
+from raftalloc.core.model.throttling.throttle_events import BreakerChanged, RateAdapted
 from tests.core.support.harness import DAY, MINUTE, SECOND
 from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, cost, rate
 

@@ -5,10 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model import blockers, throttle
 from raftalloc.core.model.commands import HIGH, LOW, SwitchRules
-from raftalloc.core.model.throttle import AdaptivePolicy, ResumeProvider
-from raftalloc.core.model.throttle_events import CallThrottled, RateAdapted
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import AdaptivePolicy, ResumeProvider
+from raftalloc.core.model.throttling.throttle_events import CallThrottled, RateAdapted
 from raftalloc.core.query.throttle import describe, limit_statuses
 from raftalloc.core.throttle.sleepers import sleep_ms
 from tests.core.support.commands import allocate, provider, quota

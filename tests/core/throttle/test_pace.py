@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import AdaptivePolicy, ResumeProvider
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import AdaptivePolicy, ResumeProvider
 from raftalloc.core.query.throttle import describe, sample_providers
 from tests.core.support.commands import quota
 from tests.core.support.harness import HOUR, SECOND

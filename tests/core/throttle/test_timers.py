@@ -2,8 +2,8 @@
 
 from raftalloc.core import machine
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
-from raftalloc.core.model.throttle import HOLD_MS
-from raftalloc.core.model.throttle_events import HoldExpired
+from raftalloc.core.model.throttling.throttle import HOLD_MS
+from raftalloc.core.model.throttling.throttle_events import HoldExpired
 from raftalloc.core.throttle import timers
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import MINUTE

@@ -4,12 +4,12 @@ import pytest
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
-from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import DeleteQuota, Origin
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.rejections import describe
-from raftalloc.core.model.throttle import HOLD_MS, Feedback, SettlePermit, Throttled
-from raftalloc.core.model.throttle_events import CallsReported
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.model.throttling.throttle import HOLD_MS, Feedback, SettlePermit, Throttled
+from raftalloc.core.model.throttling.throttle_events import CallsReported
 from tests.core.support.commands import code_of, quota
 from tests.core.support.harness import DAY, MINUTE, SECOND
 from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost, rate

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, rollups_pb2
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from tests.integrations.export.scenarios import (
     allocate,
     export,

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION, GROUP_LABEL
 from tests.integrations.kubernetes.manifests import spread
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli

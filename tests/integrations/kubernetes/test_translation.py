@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
-from raftalloc.core.model.constraints import satisfies
-from raftalloc.core.model.node_layers import merge
+from raftalloc.core.model.fleet.node_layers import merge
 from raftalloc.core.model.quantities import AMOUNT_MAX
+from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.nodes import build_registration, project_node

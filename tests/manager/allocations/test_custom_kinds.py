@@ -5,8 +5,8 @@ import os
 import pytest
 
 from raftalloc import InvalidRequest, Rejected, ResourceRequest
-from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS, KINDS_MAX
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 
 SETUP = """
 quotas:

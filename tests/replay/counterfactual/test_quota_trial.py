@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.commands import ApplyQuotas, SetQuota, Tick
-from raftalloc.core.model.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
 from raftalloc.errors import Rejected
 from raftalloc.replay.counterfactual.quota_trial import QuotaTrial
 from raftalloc.replay.counterfactual.runner import Overrides, evaluate

@@ -9,9 +9,9 @@ from raftalloc.core.model.commands import (
     WORST_FIT,
     CancelReservation,
 )
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import ConfirmRemoval, ScalePool, SetPool, ordered_node_id
-from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.model.fleet.pools import ConfirmRemoval, ScalePool, SetPool, ordered_node_id
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from raftalloc.replay.counterfactual.matching import BaselineIndex

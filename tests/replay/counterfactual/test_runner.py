@@ -35,9 +35,9 @@ from raftalloc.core.model.commands import (
     Tick,
 )
 from raftalloc.core.model.events import EntrySkipped, EventRecord
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.model.throttle import AcquirePermit, LimitSpec, SetRateLimit
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.throttling.throttle import AcquirePermit, LimitSpec, SetRateLimit
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.counterfactual.matching import BaselineIndex

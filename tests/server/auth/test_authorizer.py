@@ -11,7 +11,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
 from raftalloc.config.options import Roles
 from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.state.access import Access
 from raftalloc.errors import (
     Forbidden,

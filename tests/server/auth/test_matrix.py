@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.api.v1 import options_pb2
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.server.rpc import SERVICES, permission_name
 from tests.server.auth.support import run

@@ -6,10 +6,10 @@ from raftalloc import SyncResourceManager
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, reservations_pb2
 from raftalloc.client.stubs.quotas import prepare_update
 from raftalloc.core.model.commands import BEST_FIT
-from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.rules import RULES_5, RULES_6
-from raftalloc.core.model.throttle import DeleteRateLimit, LimitSpec, SetRateLimit
+from raftalloc.core.model.throttling.throttle import DeleteRateLimit, LimitSpec, SetRateLimit
 from raftalloc.core.quota.agent_types import other_matches
 from raftalloc.errors import Rejected
 from raftalloc.server.convert.request_cache import RequestCache

@@ -11,7 +11,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.convert.events import detail_json
 from raftalloc.server.convert.explain import _change_to_proto, for_request

@@ -19,7 +19,7 @@ from raftalloc import (
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import request_options as typed
 from raftalloc.core.model import commands
-from raftalloc.core.model import placement_spec as core
+from raftalloc.core.model.scheduling import placement_spec as core
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert import placement, requests
 

@@ -24,7 +24,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.model.queue import choice_number
 from raftalloc.core.model import commands
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.server.convert import requests, reservations
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS

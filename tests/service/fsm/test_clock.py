@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.model.operations import PLAUSIBLE_STEP_MS
+from raftalloc.core.model.cluster.operations import PLAUSIBLE_STEP_MS
 from raftalloc.errors import NoLeader
 from raftalloc.service.fsm.clock import GRACE_MS, ClusterClock
 from tests.service.support.fakes import FakeClock

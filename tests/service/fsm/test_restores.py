@@ -7,7 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.model.restores import EPOCH_MS, ISSUED_PER_MS_MAX, JUMP_MIN, restore_index
+from raftalloc.core.model.cluster.restores import (
+    EPOCH_MS,
+    ISSUED_PER_MS_MAX,
+    JUMP_MIN,
+    restore_index,
+)
 from raftalloc.raft.transport.tcp import TERM_DISTANCE_MAX
 from raftalloc.service.fsm.restores import last_index_before, stored_ranges
 from raftalloc.service.fsm.retention import Retention

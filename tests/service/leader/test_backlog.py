@@ -18,7 +18,7 @@ from raftalloc.core.model.commands import (
     Resize,
     Tick,
 )
-from raftalloc.core.model.throttle import SettlePermit
+from raftalloc.core.model.throttling.throttle import SettlePermit
 from raftalloc.errors import Overloaded
 from raftalloc.service.leader.backlog import (
     ESSENTIAL,

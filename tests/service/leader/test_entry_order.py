@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import HIGH, LOW, MEDIUM, CommandEnvelope, Origin
-from raftalloc.core.model.throttle import Caller, DrawRate
+from raftalloc.core.model.throttling.throttle import Caller, DrawRate
 from raftalloc.service.leader.entry_order import group_into_runs
 
 

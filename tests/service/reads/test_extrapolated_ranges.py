@@ -7,7 +7,7 @@ import pytest
 
 from raftalloc.analytics.start_intervals import StartIntervals
 from raftalloc.core.model.commands import HIGH, LOW
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.service.reads.extrapolated_ranges import complete_ranges
 from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, forecast
 from raftalloc.service.reads.start_ranges import StartRange, StartRanges

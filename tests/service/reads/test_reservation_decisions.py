@@ -7,9 +7,9 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, LOWER_PRIORITY, Drain, SetQueue
 from raftalloc.core.model.events import Granted, Preempting, Queued
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import PREEMPT, MoveNodes, SetPool
+from raftalloc.core.model.fleet.pools import PREEMPT, MoveNodes, SetPool
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import State
 from raftalloc.service.reads.decisions import explain_decision
 from tests.core.support import reservation_walk

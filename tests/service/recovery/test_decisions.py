@@ -3,9 +3,9 @@
 import pytest
 
 from raftalloc.core import machine
+from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.commands import Renew, SetQuota, TakeLead, Tick
 from raftalloc.core.model.events import Ended, Granted
-from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.rules import RULES
 from raftalloc.core.quota import adjustment
 from raftalloc.service.fsm.failures import describe_failure

@@ -9,7 +9,7 @@ import pytest
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, AllocateResponse
 from raftalloc.core.model import events as ev
-from raftalloc.core.model.pools import PoolSet
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.runtime.system import SystemClock
 from tools.chaos.calls import Calls
 from tools.chaos.checks import Entry, check_history

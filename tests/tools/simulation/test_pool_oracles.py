@@ -7,9 +7,9 @@ import pytest
 
 from raftalloc.core.model import events as ev
 from raftalloc.core.model.commands import LOW, CommandEnvelope
-from raftalloc.core.model.pools import ORDERED, PoolNodeChanged, PoolSet
+from raftalloc.core.model.fleet.pools import ORDERED, PoolNodeChanged, PoolSet
 from raftalloc.core.model.records import DONE, Outcome
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_WORKFLOW_END,
     FireTrigger,
     ReservationTriggered,

@@ -23,8 +23,8 @@ from raftalloc.core.model.commands import (
     Release,
     SetQuota,
 )
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import Outcome
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import State
 from tools.support.choices import RandomSource, SeededRandom
 from tools.support.genesis import new_state

@@ -25,7 +25,6 @@ from raftalloc.core.codec import entries
 from raftalloc.core.fastpath import kernel_arrays
 from raftalloc.core.fastpath.kernel import KERNEL, KernelFunction
 from raftalloc.core.machine import ApplyResult, apply, next_due_ms
-from raftalloc.core.model.adjustments import FLEET, LIMIT, OLDEST_WAIT, Adjustment, Condition
 from raftalloc.core.model.commands import (
     MEDIUM,
     PRIORITY_WITH_FAIR_TREE,
@@ -39,7 +38,8 @@ from raftalloc.core.model.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.adjustments import FLEET, LIMIT, OLDEST_WAIT, Adjustment, Condition
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.quota import checks
 from raftalloc.core.state.quotas.usage_history import DEFAULT_HALF_LIFE_MS
 from raftalloc.core.state.root import State

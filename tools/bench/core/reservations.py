@@ -37,9 +37,9 @@ from raftalloc.core.model.commands import (
     SetQuota,
 )
 from raftalloc.core.model.events import HOUR_MS
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.core.model.records import DONE, GRANTED, Outcome
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import State
 from tools.bench.registry import Bench, Context
 from tools.support.choices import SeededRandom

@@ -17,7 +17,7 @@ from raftalloc.core import machine
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Command, RegisterNode, Release, SetQueue
 from raftalloc.core.model.events import Event, Granted, Preempting
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.root import RULES_VERSION, State
 
 SECOND_MS: Final = 1_000

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, CancelReservation, Reserve
 from raftalloc.core.model.events import Ended, Event, Granted, Preempting
-from raftalloc.core.model.reservation_templates import ExtendSeries
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from tools.bench.scheduling.backlog import DAY_MS, HOUR_MS, MINUTE_MS, Simulation, cpu_nodes, job
 
 CORES: Final = 8

@@ -21,8 +21,8 @@ from raftalloc.core.model.commands import (
     Uncordon,
 )
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, SetPool
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tools.bench.scheduling.backlog import DAY_MS, HOUR_MS, MINUTE_MS, Simulation, cpu_nodes, job
 
 RUN_MS: Final = 30 * MINUTE_MS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model import access
+from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import HIGH
 from tools.simulation.clients.allocations import Caller
 

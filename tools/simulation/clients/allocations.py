@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftalloc.api.ranks import ESSENTIAL
-from raftalloc.core.model.adjustments import LIMIT, OLDEST_WAIT, Adjustment, Condition
 from raftalloc.core.model.commands import (
     CRITICAL,
     LOW,
@@ -32,7 +31,11 @@ from raftalloc.core.model.commands import (
     Resize,
     SetQueue,
 )
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quotas.adjustments import LIMIT, OLDEST_WAIT, Adjustment, Condition
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from raftalloc.core.model.rejections import KEY_EXPIRED
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_PACK,
     GANG_SPREAD,
     NO_PLACEMENT_SPEC,
@@ -41,9 +44,6 @@ from raftalloc.core.model.placement_spec import (
     PlacementSpec,
     Spread,
 )
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.model.records import DONE, GRANTED, QUEUED
-from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 from raftalloc.server.rpc import Call
 from tools.simulation.rng import RandomSource

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.throttle_pb2 import ThrottleCaller
 from raftalloc.client.throttle.waiters import Source, Waiter
+from raftalloc.core.model.accounting.costs import SetPrices, TokenPrice
 from raftalloc.core.model.commands import ApplyQuotas, Origin
-from raftalloc.core.model.costs import SetPrices, TokenPrice
-from raftalloc.core.model.periods import COST, LIFETIME
-from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
-from raftalloc.core.model.throttle import LimitSpec, Rate, SetRateLimit
+from raftalloc.core.model.quotas.periods import COST, LIFETIME
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.throttling.throttle import LimitSpec, Rate, SetRateLimit
 from raftalloc.errors import Rejected
 from tools.simulation.clients.allocations import Caller
 from tools.simulation.clients.rate_limits import RateClient

@@ -6,7 +6,6 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model import node_layers
 from raftalloc.core.model.commands import (
     ALL_NODES,
     CRITICAL,
@@ -20,8 +19,8 @@ from raftalloc.core.model.commands import (
     RegisterNode,
     Reserve,
 )
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet import node_layers
+from raftalloc.core.model.fleet.pools import (
     DRAIN,
     KEEP,
     PREEMPT,
@@ -34,9 +33,10 @@ from raftalloc.core.model.pools import (
     SetPool,
     ordered_node_id,
 )
-from raftalloc.core.model.quota_spec import ANY_VERSION, QuotaNode
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION, QuotaNode
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_WORKFLOW_END,
     ON_WORKFLOW_START,
     FireTrigger,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.events import COMPLETED, ReservationEnded, ReservationOpened
-from raftalloc.core.model.pools import ORDERED, PoolNodeChanged
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.fleet.pools import ORDERED, PoolNodeChanged
+from raftalloc.core.model.scheduling.reservation_templates import (
     FireTrigger,
     ReservationTriggered,
     SeriesExtended,

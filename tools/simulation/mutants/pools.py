@@ -8,9 +8,9 @@ import numpy as np
 
 from raftalloc.core.decide.idempotency import lookup_outcome
 from raftalloc.core.decide.pools.scaling import plan_scaling, scale_pool
-from raftalloc.core.model.pools import ORDERED
+from raftalloc.core.model.fleet.pools import ORDERED
 from raftalloc.core.model.records import DONE, Outcome
-from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.service.series import extension
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftalloc.core.evolve.allocations import apply_leader_change
 from raftalloc.core.evolve.throttle import apply_throttle_event
-from raftalloc.core.model.throttle_events import HoldExpired
+from raftalloc.core.model.throttling.throttle_events import HoldExpired
 from raftalloc.core.throttle.timers import fire
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftalloc.core.model.periods import WORKFLOW_IDLE_MS
-from raftalloc.core.model.throttle import HOLD_MS
+from raftalloc.core.model.quotas.periods import WORKFLOW_IDLE_MS
+from raftalloc.core.model.throttling.throttle import HOLD_MS
 from tools.simulation.oracles.violation import Violation
 
 BUDGET = 1_000

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model import events as ev
-from raftalloc.core.model.pools import ORDERED, REMOVED, PoolNodeChanged, PoolSet
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.fleet.pools import ORDERED, REMOVED, PoolNodeChanged, PoolSet
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
 from tools.simulation.oracles.templates import SeriesOracle, TriggerOracle
 from tools.simulation.oracles.violation import Violation
 

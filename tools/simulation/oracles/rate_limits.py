@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 
 from raftalloc.client.throttle.state import LATE_GRANT_SHARE
-from raftalloc.core.model.throttle import HOLD_MS
+from raftalloc.core.model.throttling.throttle import HOLD_MS
 from tools.simulation.oracles.violation import Violation
 
 # A slow refill keeps the buckets nearly empty, where a few extra tokens break the bound.

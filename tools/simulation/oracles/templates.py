@@ -15,7 +15,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_END,
     ON_WORKFLOW_START,

@@ -21,9 +21,9 @@ from raftalloc.analytics.rollups.capacity.inventory import (
 )
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array
-from raftalloc.core.model import blockers
-from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import SCOPE_SEPARATOR, Blocker
 
 RESERVED: Final = "reserved"
 OUT_OF_SERVICE: Final = "out_of_service"

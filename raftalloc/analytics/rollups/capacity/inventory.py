@@ -11,7 +11,6 @@ import numpy as np
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array, Names
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.custom_kinds import has_open_scope
 from raftalloc.core.model.events import (
     CORDONED,
     READY,
@@ -21,7 +20,7 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
     WeightsSet,
 )
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, PoolDeleted, PoolSet
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, PoolDeleted, PoolSet
 from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
     GPU,
@@ -31,6 +30,7 @@ from raftalloc.core.model.quantities import (
     Vector,
     kind_scope,
 )
+from raftalloc.core.model.resources.custom_kinds import has_open_scope
 from raftalloc.core.state.fleet.inventory import Fleet
 
 InventoryEvent = (

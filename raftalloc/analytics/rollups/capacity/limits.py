@@ -9,9 +9,9 @@ from dataclasses import replace
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import AMOUNT, Columns, Names, aggregate
 from raftalloc.analytics.rollups.measures import KIND, PATH
-from raftalloc.core.model.adjustments import LIMIT, AdjustmentEnded, QuotaAdjusted
-from raftalloc.core.model.blockers import QUOTA, Blocker
 from raftalloc.core.model.events import BudgetRenewed, QuotaDeleted, QuotaSet
+from raftalloc.core.model.quotas.adjustments import LIMIT, AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.scheduling.blockers import QUOTA, Blocker
 from raftalloc.core.quota.durations import combine
 
 LimitEvent = QuotaSet | QuotaDeleted | QuotaAdjusted | AdjustmentEnded | BudgetRenewed

@@ -8,14 +8,14 @@ from typing import Final, cast
 
 from raftalloc.analytics.rollups.demand import requested_pool
 from raftalloc.core.codec import entries
-from raftalloc.core.model.blockers import refused_blocker
-from raftalloc.core.model.card_memory import CARD_MIB_MAX
 from raftalloc.core.model.commands import Allocate, Command, Constraint
 from raftalloc.core.model.events import Queued, Refused
-from raftalloc.core.model.gpu_models import requested_kind
 from raftalloc.core.model.nested import decode_nested, encode_nested
-from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
+from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.scheduling.blockers import refused_blocker
+from raftalloc.core.model.scheduling.placement_spec import Toleration
 
 _EXACT_COMMANDS: Final = 32
 """Beyond this many in one entry, equal rejections are taken to be of equal requests."""

@@ -30,13 +30,13 @@ from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import Array, Value
 from raftalloc.analytics.rollups.labels import Labels
 from raftalloc.analytics.rollups.measures import BLOCKER, CAUSE, EPOCH, FLEET, NEED, PATH, POOL
-from raftalloc.core.model import blockers
-from raftalloc.core.model.blockers import Blocker
-from raftalloc.core.model.card_memory import share_of
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.custom_kinds import is_kind
 from raftalloc.core.model.events import Queued, Refused
 from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.resources.card_memory import share_of
+from raftalloc.core.model.resources.custom_kinds import is_kind
+from raftalloc.core.model.scheduling import blockers
+from raftalloc.core.model.scheduling.blockers import Blocker
 
 REVIEWED_MAX: Final = 40
 """The forms of pending, and of rejected, requests that one review checks."""

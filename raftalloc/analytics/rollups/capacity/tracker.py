@@ -40,7 +40,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 
 REVIEW_INTERVAL_MS: Final = 10_000
 REVIEW_BURST: Final = 30

@@ -29,10 +29,10 @@ from raftalloc.client.model.prices import (
 from raftalloc.client.model.usage import parse_rates
 from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.client.stubs.prices import edit_prices, rewrite_prices
-from raftalloc.core.model.billing import BILLED_DIMENSIONS
-from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.costs import LIST, LIST_CURRENCIES
+from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
+from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
+from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.rejections import RULES_UNKNOWN
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.runtime.system import SystemClock

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.analytics_pb2 import TokenRate
 from raftalloc.client.model.prices import Price, merge_prices, price_key
-from raftalloc.core.model.costs import LIST, TOKEN_PRICES_MAX
+from raftalloc.core.model.accounting.costs import LIST, TOKEN_PRICES_MAX
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

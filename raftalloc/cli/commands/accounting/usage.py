@@ -22,8 +22,8 @@ from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.client.model import price_tables
 from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.config.document import Document
-from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import display_unit
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
 from raftalloc.values.kinds import check_registered
 from raftalloc.values.text import csv_cell, show

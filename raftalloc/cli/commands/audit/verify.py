@@ -18,7 +18,7 @@ from raftalloc.audit.verification import Verified, verify_export
 from raftalloc.cli import output
 from raftalloc.cli.connection import Connection
 from raftalloc.cli.key_options import KeyOptions
-from raftalloc.core.model.restores import describe_loss
+from raftalloc.core.model.cluster.restores import describe_loss
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.authority import AUDIT_CAS
 from raftalloc.security.certificates import parse_certificates

@@ -10,7 +10,7 @@ import typer
 from raftalloc.api.v1 import access_pb2
 from raftalloc.cli import output
 from raftalloc.cli.suggestions import closest_quota_names
-from raftalloc.core.model.access import describe_scope
+from raftalloc.core.model.cluster.access import describe_scope
 from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from raftalloc.cli.commands.auth.calls import Principal, change, fetch, warn_abo
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.config.invitation import is_invitation, read_invitation
-from raftalloc.core.model.access import describe_scope
+from raftalloc.core.model.cluster.access import describe_scope
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.settings import PRINCIPAL_LIMIT_MAX
 

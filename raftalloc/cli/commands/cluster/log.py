@@ -13,7 +13,7 @@ import typer
 from raftalloc.cli import output
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.key_options import KeyOptions
-from raftalloc.core.model.recovery import PAUSE_PREFIX
+from raftalloc.core.model.cluster.recovery import PAUSE_PREFIX
 from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.raft.offline import check_unused, find_log_directory, inspect_log, skip_entry
 from raftalloc.runtime.system import SystemClock, SystemDisk, SystemRng

@@ -16,7 +16,7 @@ from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
 from raftalloc.client.rpc.channels import Untrusted, WrongName
-from raftalloc.core.model.restores import BLIND_JUMP
+from raftalloc.core.model.cluster.restores import BLIND_JUMP
 from raftalloc.errors import (
     Forbidden,
     OutcomeUnknown,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.core.model.calendars import OFFSET_WARNING_MS
+from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS
 from raftalloc.values.times import format_duration
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model.access import describe_scope
+from raftalloc.core.model.cluster.access import describe_scope
 from raftalloc.core.model.commands import PRIORITY_NAMES
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.cli.rollup_wait import query_rollups
-from raftalloc.core.model.restores import describe_loss
+from raftalloc.core.model.cluster.restores import describe_loss
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.text import csv_cell
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli import output
-from raftalloc.core.model.throttle import SLOTS, Circuit, describe_limit
+from raftalloc.core.model.throttling.throttle import SLOTS, Circuit, describe_limit
 from raftalloc.values.rates import Rate
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.core.model.event_enums import with_enum_names
-from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli import output
-from raftalloc.core.model import pools
 from raftalloc.core.model.commands import ALL_NODES, POLICY_NAMES
+from raftalloc.core.model.fleet import pools
 from raftalloc.core.model.rejections import WINDOW_PAST
-from raftalloc.core.model.reservation_templates import ON_NAME, ON_WORKFLOW_END, ON_WORKFLOW_START
+from raftalloc.core.model.scheduling.reservation_templates import (
+    ON_NAME,
+    ON_WORKFLOW_END,
+    ON_WORKFLOW_START,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -14,9 +14,9 @@ from raftalloc.cli.commands.fleet.maintenance import DrainOptions, book_maintena
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.stubs.quotas import check_subtypes
-from raftalloc.core.model.card_identity import UUIDS_PREFIX
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, display_unit, unit_scale
+from raftalloc.core.model.resources.card_identity import UUIDS_PREFIX
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.listening import ProbeAddress, parse_probe_address
 from raftalloc.cli.metrics_options import MetricsOptions
 from raftalloc.cli.signals import run_until_signal
-from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.runtime.controller import Component, run_components
 from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc

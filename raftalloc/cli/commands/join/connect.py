@@ -20,7 +20,7 @@ from raftalloc.client.client import Client
 from raftalloc.config import user
 from raftalloc.config.discovery import find_cluster
 from raftalloc.config.invitation import Invitation, read_invitation
-from raftalloc.core.model.access import REGISTER_NODES
+from raftalloc.core.model.cluster.access import REGISTER_NODES
 from raftalloc.errors import ConfigError, Forbidden, Unavailable
 from raftalloc.security.expiry import check_pem_dates, system_time_s
 

@@ -21,7 +21,7 @@ from raftalloc.client.model.rate_limits import (
     covers_everyone,
     pattern_warnings,
 )
-from raftalloc.core.model.throttle import describe_allow_list, suggest_shared_limit
+from raftalloc.core.model.throttling.throttle import describe_allow_list, suggest_shared_limit
 from raftalloc.errors import InvalidRequest, RaftallocError
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import analytics_pb2, quotas_pb2, throttle_pb2
 from raftalloc.cli import output
 from raftalloc.client.model.budgets import Budget, format_budget
-from raftalloc.core.model import periods
-from raftalloc.core.model.billing import TOKEN_DIMENSIONS
-from raftalloc.core.model.calendars import format_utc, next_period_start
+from raftalloc.core.model.accounting.billing import TOKEN_DIMENSIONS
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.calendars import format_utc, next_period_start
 from raftalloc.core.model.rejections import UNKNOWN_RATE_LIMIT
-from raftalloc.core.model.throttle import suggest_shared_limit
+from raftalloc.core.model.throttling.throttle import suggest_shared_limit
 from raftalloc.errors import RaftallocError, Rejected
 from raftalloc.runtime.system import SystemClock
 

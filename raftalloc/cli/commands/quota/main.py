@@ -27,8 +27,8 @@ from raftalloc.client.model.quota_diff import diff_quotas, dropped_periods, form
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs import quotas
 from raftalloc.config.quotas import load_quota_file
-from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import display_unit
+from raftalloc.core.model.quotas.periods import rate_period_ms
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import parse_kind
 

@@ -12,7 +12,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budget
-from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.quotas.periods import format_unit_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -13,7 +13,7 @@ from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
 

@@ -57,7 +57,7 @@ from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.quantities import display_unit
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from raftalloc.core.access.quota_changes.tree import Tree
 from raftalloc.core.model.quantities import format_quantity
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT, QuotaSpec
 
 
 def must_nest(old: QuotaSpec, new: QuotaSpec) -> bool:

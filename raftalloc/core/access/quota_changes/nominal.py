@@ -8,9 +8,9 @@ from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import Tree
-from raftalloc.core.model.adjustments import NOMINAL, Adjustment
 from raftalloc.core.model.quantities import AMOUNT_MAX, format_quantity
-from raftalloc.core.model.quota_spec import QuotaSpec
+from raftalloc.core.model.quotas.adjustments import NOMINAL, Adjustment
+from raftalloc.core.model.quotas.quota_spec import QuotaSpec
 
 SHARES_MAX: Final = 256
 """Quotas with `nominal_from_parent` in one subtree. A change to one recomputes the others."""

@@ -23,9 +23,9 @@ from dataclasses import replace
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes import agent_limits, names, nominal
 from raftalloc.core.access.quota_changes.tree import QuotaCommand, Tree
-from raftalloc.core.model.adjustments import WEIGHT
 from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.adjustments import WEIGHT
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State
 

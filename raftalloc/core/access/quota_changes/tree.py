@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.model.commands import ApplyQuotas, DeleteQuota, SetQuota
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, SAME_WEIGHT, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, SAME_WEIGHT, QuotaNode, QuotaSpec
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.core.state.root import State
 

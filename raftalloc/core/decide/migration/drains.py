@@ -25,13 +25,13 @@ from raftalloc.core.decide.migration.moves import (
     target_mask,
 )
 from raftalloc.core.decide.migration.waits import DrainWaits
-from raftalloc.core.model.drains import DrainTried, schedule_drain_retry
 from raftalloc.core.model.events import (
     Event,
     Queued,
 )
-from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD
+from raftalloc.core.model.fleet.drains import DrainTried, schedule_drain_retry
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_SPREAD
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang

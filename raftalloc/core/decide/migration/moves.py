@@ -38,10 +38,10 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.events.preemption import FOR_NODE
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.saved_request import (
+from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.scheduling.saved_request import (
     NO_REQUEUE,
     RequeueSpec,
 )

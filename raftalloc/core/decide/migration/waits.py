@@ -19,7 +19,7 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.reservations import window_capacity

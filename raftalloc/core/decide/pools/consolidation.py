@@ -27,7 +27,7 @@ from raftalloc.core.decide.migration.moves import check_migratable, place_replac
 from raftalloc.core.decide.reservations.relocation import move_to_fixed_node
 from raftalloc.core.model.commands import Migrate
 from raftalloc.core.model.events import ReservationMoved
-from raftalloc.core.model.pools import PoolSet
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pipeline import place

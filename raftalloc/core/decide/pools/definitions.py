@@ -20,7 +20,7 @@ from raftalloc.core.decide.pools import evictions
 from raftalloc.core.decide.reservations.guarantees import check_supplier
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     CREATE,
     MOVED,
     POOLS_MAX,
@@ -34,7 +34,7 @@ from raftalloc.core.model.pools import (
     with_pool,
 )
 from raftalloc.core.model.quantities import NODE
-from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.pools import growth_left

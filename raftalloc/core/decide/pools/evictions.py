@@ -19,11 +19,11 @@ from typing import Final
 from raftalloc.core import work
 from raftalloc.core.decide import forced_ends
 from raftalloc.core.decide.migration.drains import evacuate
-from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import DRAINED, Event
-from raftalloc.core.model.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
-from raftalloc.core.model.saved_request import decode_saved_request
-from raftalloc.core.model.waits import CapacityWaitEnded
+from raftalloc.core.model.fleet.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
+from raftalloc.core.model.scheduling.constraints import satisfies
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.waits import CapacityWaitEnded
 from raftalloc.core.preemption.eligibility import (
     Gangs,
     in_same_gangs,

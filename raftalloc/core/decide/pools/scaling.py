@@ -42,7 +42,7 @@ from raftalloc.core.decide.termination import end_lost_allocations
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate, RemoveNode
 from raftalloc.core.model.events import AWAITING_NODE, DRAINED, DRAINING, NodeStateChanged
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     ACTIVE,
     FAILED,
     IDLE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.reservations.table import Reservation

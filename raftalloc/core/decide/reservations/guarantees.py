@@ -53,7 +53,7 @@ from raftalloc.core.model.events import (
     ReservationChecked,
     ReservationMade,
 )
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.placement.providers import constraints_select_providers
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event

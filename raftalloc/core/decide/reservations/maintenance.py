@@ -25,7 +25,6 @@ from raftalloc.core.decide.reservations import guarantees
 from raftalloc.core.decide.reservations.relocation import plan_move
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, Drain, Origin
-from raftalloc.core.model.drains import RETRY_MS
 from raftalloc.core.model.events import (
     CORDONED,
     LOST,
@@ -42,6 +41,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
     ReservationOpened,
 )
+from raftalloc.core.model.fleet.drains import RETRY_MS
 from raftalloc.core.model.quantities import DEVICE_UNITS, Vector
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection

@@ -25,8 +25,8 @@ from raftalloc.core.decide.reservations.lifecycle import (
     plan_window,
 )
 from raftalloc.core.model import rejections
-from raftalloc.core.model.access import LOCAL
-from raftalloc.core.model.audit import CONFIG_PRINCIPAL
+from raftalloc.core.model.cluster.access import LOCAL
+from raftalloc.core.model.cluster.audit import CONFIG_PRINCIPAL
 from raftalloc.core.model.commands import Origin, Reserve
 from raftalloc.core.model.events import REPLACED, Event, ReservationDefined
 from raftalloc.core.model.records import DONE, Outcome

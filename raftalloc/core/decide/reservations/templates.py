@@ -38,7 +38,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.reservation_templates import (
+from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_START,
     TEMPLATES_MAX,
@@ -48,7 +48,7 @@ from raftalloc.core.model.reservation_templates import (
     ReservationTriggered,
     SeriesExtended,
 )
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
 from raftalloc.core.scheduler.grants import check_agent_type
 from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner

@@ -13,19 +13,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftalloc.base.frozen import fast_init
-from raftalloc.core.model import (
-    access,
-    costs,
-    operations,
-    pools,
-    recovery,
-    reservation_templates,
-    throttle_events,
-)
-from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
-from raftalloc.core.model.audit import CallRecorded
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.accounting.billing import CallsBilled
+from raftalloc.core.model.cluster import access, operations, recovery
+from raftalloc.core.model.cluster.audit import CallRecorded
 from raftalloc.core.model.events.allocations import (
     Detached,
     Ended,
@@ -124,12 +115,17 @@ from raftalloc.core.model.events.reservations import (
     ReservationMoved,
     ReservationOpened,
 )
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.quotas.quota_spec import (
     QuotaBurst,
     QuotaOverrun,
     QuotaPassed,
 )
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.scheduling import reservation_templates
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.throttling import throttle_events
 
 __all__ = [
     "AWAITING_CAPACITY",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftalloc.base.frozen import fast_init
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.placement_spec import (
     Label,
 )
-from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.saved_request import (
+from raftalloc.core.model.scheduling.saved_request import (
     NO_REQUEUE,
     NO_SAVED_REQUEST,
     RequeueSpec,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.placement_spec import (
     TypicalDemand,
 )
-from raftalloc.core.model.quantities import Vector
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,13 +12,13 @@ from raftalloc.core.model.commands import (
     PRIORITY_WITH_FAIRSHARE,
     Constraint,
 )
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.placement_spec import (
     NO_PLACEMENT_SPEC,
     GangRole,
     PlacementSpec,
     total_demand,
 )
-from raftalloc.core.model.quantities import Vector
 
 
 @dataclass(frozen=True, slots=True)

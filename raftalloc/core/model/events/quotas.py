@@ -8,7 +8,7 @@ from raftalloc.core.model.commands import (
     WEIGHT_ONE,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import (
+from raftalloc.core.model.quotas.quota_spec import (
     NO_QUOTA_SPEC,
     QuotaSpec,
 )

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from raftalloc.core.model import reservation_templates
 from raftalloc.core.model.commands import (
     Constraint,
 )
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling import reservation_templates
 
 
 @dataclass(frozen=True, slots=True)

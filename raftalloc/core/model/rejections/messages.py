@@ -7,10 +7,9 @@ import shlex
 from collections.abc import Sequence
 from typing import Final
 
-from raftalloc.core.model.calendars import format_utc
-from raftalloc.core.model.custom_kinds import has_open_scope
-from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import PROVIDER, display_unit, format_quantity, kind_scope
+from raftalloc.core.model.quotas.calendars import format_utc
+from raftalloc.core.model.quotas.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.rejections.codes import (
     EARLIEST_START,
     NO_CAPACITY,
@@ -46,7 +45,8 @@ from raftalloc.core.model.rejections.specs import (
     reservations,
     throttle,
 )
-from raftalloc.core.model.throttle import suggest_shared_limit
+from raftalloc.core.model.resources.custom_kinds import has_open_scope
+from raftalloc.core.model.throttling.throttle import suggest_shared_limit
 
 SPECS: Final = (
     *placement.SPECS,

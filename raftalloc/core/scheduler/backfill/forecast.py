@@ -14,7 +14,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.placement_spec import Label
+from raftalloc.core.model.scheduling.placement_spec import Label
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity

@@ -16,7 +16,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import GPU_COLUMN
-from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import usable_providers

@@ -20,7 +20,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.gpu_models import requested_kind
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall

@@ -14,7 +14,12 @@ from itertools import takewhile
 import numpy as np
 
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Affinity, PlacementSpec, Spread
+from raftalloc.core.model.scheduling.placement_spec import (
+    IMPLIED_LABELS,
+    Affinity,
+    PlacementSpec,
+    Spread,
+)
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant

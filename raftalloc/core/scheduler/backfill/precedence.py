@@ -16,8 +16,8 @@ from raftalloc.core.fairshare.borrowers import (
 )
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_BACKFILL, NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.grades import has_higher_grade
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.grades import has_higher_grade
 from raftalloc.core.scheduler.order.ranking import may_hold
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State

@@ -40,7 +40,7 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import BEST_FIT, NO_BACKFILL
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang

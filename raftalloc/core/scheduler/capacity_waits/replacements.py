@@ -10,7 +10,11 @@ from dataclasses import dataclass, replace
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FOR_NODE
 from raftalloc.core.model.quantities import GPU, GPU_COLUMN
-from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest, decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import (
+    NO_SAVED_REQUEST,
+    SavedRequest,
+    decode_saved_request,
+)
 from raftalloc.core.quota.model_usage import allocation_models, charged_parts, limited_models
 from raftalloc.core.scheduler.model_choices import group_models
 from raftalloc.core.state.allocations.indexes import decode_labels

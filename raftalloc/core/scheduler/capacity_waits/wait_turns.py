@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.scheduler.order.ranking import outranks_wait

@@ -30,7 +30,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.reservations import placement_ids
 from raftalloc.core.placement.timeline import release_times

@@ -33,7 +33,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import (
+from raftalloc.core.model.scheduling.placement_spec import (
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
     Affinity,

@@ -17,8 +17,8 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.constraints import satisfies
-from raftalloc.core.model.pools import ORDERED, PoolSet
+from raftalloc.core.model.fleet.pools import ORDERED, PoolSet
+from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.core.placement.pools import (
     node_templates,
     pool_nodes,

@@ -17,8 +17,8 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.pools import PoolSet
-from raftalloc.core.model.pricing import price_class
+from raftalloc.core.model.accounting.pricing import price_class
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import node_templates

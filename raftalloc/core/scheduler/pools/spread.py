@@ -27,7 +27,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.placement_spec import PlacementSpec, Spread
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec, Spread
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity

@@ -13,7 +13,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.quota import burst, checks, spending
 from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.quota.delegation import undelegated_balance

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftalloc.core.model.events import WorkloadSet
-from raftalloc.core.model.placement_spec import TypicalDemand
+from raftalloc.core.model.scheduling.placement_spec import TypicalDemand
 
 SHAPES_MAX = 32
 """Number of demands kept. More do not improve placement on published GPU traces."""

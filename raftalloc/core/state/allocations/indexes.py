@@ -23,8 +23,8 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.columnar.table import grow_column
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
+from raftalloc.core.model.scheduling.placement_spec import Label
 
 PARTS_MAX: Final = KINDS_PER_REQUEST_MAX
 _ROWS_MIN: Final = 64

@@ -26,11 +26,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.encoding.fields import select_strings
-from raftalloc.core.model.attribute_keys import NODE_ID_KEY
-from raftalloc.core.model.card_memory import node_sizes, suits
 from raftalloc.core.model.commands import IN, Constraint
-from raftalloc.core.model.constraints import satisfies
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CORDONED,
     DRAINING,
@@ -39,9 +35,13 @@ from raftalloc.core.model.events import (
     NodeRegistered,
     NodeThrottled,
 )
-from raftalloc.core.model.placement_spec import Toleration
-from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
+from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
+from raftalloc.core.model.fleet.drains import DrainTried
+from raftalloc.core.model.fleet.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
+from raftalloc.core.model.resources.card_memory import node_sizes, suits
+from raftalloc.core.model.scheduling.constraints import satisfies
+from raftalloc.core.model.scheduling.placement_spec import Toleration
 from raftalloc.core.state.fleet.locations import LocationCache
 from raftalloc.core.state.fleet.matrix import Matrix, exact_sum
 from raftalloc.core.state.fleet.node_filters import NodeFilters

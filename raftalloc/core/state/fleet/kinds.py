@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftalloc.core.model.gpu_models import MODEL_PREFIX, covers, is_model_kind
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, kind_scope
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers, is_model_kind
 
 _COVERING_MAX = 1024
 

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftalloc.core.model.pools import (
+from raftalloc.core.model.fleet.pools import (
     ACTIVE,
     IDLE,
     ORDERED,

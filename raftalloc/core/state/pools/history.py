@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.core.model.events import NodeRegistered
-from raftalloc.core.model.pools import PoolSet
+from raftalloc.core.model.fleet.pools import PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 
 USUAL_DEVIATION_PERCENT: Final = 10

@@ -29,7 +29,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.state.queue.agent_turns import AgentLines
 from raftalloc.core.state.queue.fitting import mark_fitting
 from raftalloc.core.state.strings import StringPool

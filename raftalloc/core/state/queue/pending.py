@@ -31,8 +31,8 @@ from raftalloc.core.model.commands import (
     PRIORITY_WITH_FAIR_TREE,
 )
 from raftalloc.core.model.events import Queued, QueueSet
-from raftalloc.core.model.grades import GRADE_MIN, preemptor_grade
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.grades import GRADE_MIN, preemptor_grade
 from raftalloc.core.state.queue.agent_turns import AgentLines, AgentTurn, AgentTurns, WaitingAgent
 from raftalloc.core.state.queue.buckets import QueueBucket, QueueBuckets
 from raftalloc.core.state.queue.columns import QueueColumns

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Protocol, TypeVar
 
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 
 T = TypeVar("T")

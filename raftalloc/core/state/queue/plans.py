@@ -22,11 +22,11 @@ from enum import Enum, Flag, auto, unique
 from itertools import islice
 
 from raftalloc.core.model.events import Promised
-from raftalloc.core.model.node_assignments import UNPLACED
-from raftalloc.core.model.placement_spec import member_demands
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.rules import Rules
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.placement_spec import member_demands
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 
 
 class Owner(Flag):

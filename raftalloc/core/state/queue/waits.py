@@ -9,7 +9,7 @@ request that was built to search for victims, and their preemption notices name 
 
 from __future__ import annotations
 
-from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.state.queue.plans import PlannedStart, build_wait_plan, kind_of_wait
 
 

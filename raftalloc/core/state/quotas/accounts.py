@@ -26,7 +26,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftalloc.core import work
-from raftalloc.core.model.periods import (
+from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO
+from raftalloc.core.model.quotas.periods import (
     COST,
     EXHAUSTED,
     LIFETIME,
@@ -36,8 +37,7 @@ from raftalloc.core.model.periods import (
     period_end_ms,
     step_ms,
 )
-from raftalloc.core.model.pricing import SCALED_PER_PICO
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
+from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
 
 
 @dataclass(slots=True)

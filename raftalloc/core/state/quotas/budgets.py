@@ -14,16 +14,22 @@ from itertools import islice
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.costs import NO_PRICES
+from raftalloc.core.model.accounting.costs import NO_PRICES
+from raftalloc.core.model.accounting.pricing import PriceTable
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed
-from raftalloc.core.model.periods import (
+from raftalloc.core.model.quantities import DURATION_MS_MAX
+from raftalloc.core.model.quotas.periods import (
     LIFETIME,
     WORKFLOW_IDLE_MS,
     period_end_ms,
 )
-from raftalloc.core.model.pricing import PriceTable
-from raftalloc.core.model.quantities import DURATION_MS_MAX
-from raftalloc.core.model.quota_spec import NO_WORKFLOW, PREEMPT, SECOND_MS, Budget, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import (
+    NO_WORKFLOW,
+    PREEMPT,
+    SECOND_MS,
+    Budget,
+    QuotaSpec,
+)
 from raftalloc.core.state.deadlines import Deadlines
 from raftalloc.core.state.quotas.accounts import Account, Waiver
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftalloc.core.model.events import BudgetDelegated
-from raftalloc.core.model.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 
 DELEGATIONS_MAX: Final = 4_096
 # The reasons for which a delegation ends.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.throttle import NO_LIMIT_SPEC, QUOTA_PREFIX
+from raftalloc.core.model.throttling.throttle import NO_LIMIT_SPEC, QUOTA_PREFIX
 from raftalloc.core.state.root import State
 
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.access import ALLOCATE, RESERVE
+from raftalloc.core.model.cluster.access import ALLOCATE, RESERVE
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA, Rejection
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.core.state.reservations.bookings import BookingColumns

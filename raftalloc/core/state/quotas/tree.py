@@ -22,10 +22,15 @@ from typing import TypeVar
 
 import numpy as np
 
-from raftalloc.core.model.adjustments import Adjustments, ConfiguredValues
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT, NO_QUOTA_SPEC, QuotaBurst, QuotaSpec
+from raftalloc.core.model.quotas.adjustments import Adjustments, ConfiguredValues
+from raftalloc.core.model.quotas.quota_spec import (
+    NO_COUNT_LIMIT,
+    NO_QUOTA_SPEC,
+    QuotaBurst,
+    QuotaSpec,
+)
 from raftalloc.core.state.quotas.agent_usage import AgentUsageTracker
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Lending, resized
 from raftalloc.core.state.quotas.lineage import Lineage

@@ -29,7 +29,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import isqrt
 from typing import Final
 
-from raftalloc.core.model.calendars import next_period_start
+from raftalloc.core.model.quotas.calendars import next_period_start
 
 FIXED_ONE: Final = 1 << 64
 """1.0 in fixed point: the decay weight at `since_ms`."""

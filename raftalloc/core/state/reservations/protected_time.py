@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.access import PROTECTION_PERIOD_DAYS
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.cluster.access import PROTECTION_PERIOD_DAYS
+from raftalloc.core.model.quotas.calendars import DAY_MS
 
 Window = tuple[int, int]
 """(start, end) in ms."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from raftalloc.core.model.events import ReservationDefined
 from raftalloc.core.model.rejections import NO_CAPACITY
-from raftalloc.core.model.reservation_templates import ON_NAME
+from raftalloc.core.model.scheduling.reservation_templates import ON_NAME
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 
 BudgetPlace = tuple[int, int, str, str]
 """(negated rank, start of the wait, holder, provider). The lowest goes first."""

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, assert_never
 
 from raftalloc.core import work
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle import (
+from raftalloc.core.model.throttling.throttle import (
     CLOSED,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
@@ -30,7 +30,7 @@ from raftalloc.core.model.throttle import (
     LimitSpec,
     split_tenant,
 )
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType

@@ -16,10 +16,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftalloc.core.model.billing import CallsBilled
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle import add_costs, min_costs, subtract_costs
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.throttling.throttle import add_costs, min_costs, subtract_costs
 
 RETIRED_MAX: Final = 16_384
 """Meters that are kept without a holder. The oldest is dropped first."""

@@ -13,8 +13,8 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from raftalloc.core.model.throttle import DIMENSIONS, MODEL_PREFIX
-from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.model.throttling.throttle import DIMENSIONS, MODEL_PREFIX
+from raftalloc.core.model.throttling.throttle_events import RateDrawn
 
 Place = tuple[int, int, str]
 """A position in the fair queue: (negated rank, virtual time tag, holder). The lowest goes first."""

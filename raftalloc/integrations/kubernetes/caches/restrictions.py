@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import queue_pb2, quotas_pb2, types_pb2
 from raftalloc.core.model import quantities
-from raftalloc.core.model.custom_kinds import is_kind
+from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.integrations.kubernetes.model.quantities import GIB
 

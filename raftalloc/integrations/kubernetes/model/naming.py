@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftalloc.core.model import node_layers
+from raftalloc.core.model.fleet import node_layers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -20,8 +20,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.core.model.custom_kinds import is_custom_kind
 from raftalloc.core.model.quantities import BASE_KINDS, KINDS_PER_REQUEST_MAX, PROVIDER, kind_scope
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import membership, naming, placement_rules
 from raftalloc.integrations.kubernetes.model.node_filter import parse_selector, parse_tolerations

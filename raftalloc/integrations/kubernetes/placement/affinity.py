@@ -20,8 +20,8 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.core.model.node_assignments import UNPLACED
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.model import membership, naming
 from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED, REQUIRED

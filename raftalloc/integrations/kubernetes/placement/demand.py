@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Priority, Terms
-from raftalloc.core.model.placement_spec import ROLES_MAX
+from raftalloc.core.model.scheduling.placement_spec import ROLES_MAX
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.node_filter import translate_tolerations
 from raftalloc.integrations.kubernetes.model.pods import with_priority

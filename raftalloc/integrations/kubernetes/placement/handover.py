@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ExplainRequest, ExplainResponse
 from raftalloc.api.v1.queue_pb2 import QueueSettings
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import UNKNOWN_KIND
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.integrations.kubernetes.model.pods import is_provided

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.allocator_pb2 import RebindRequest
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

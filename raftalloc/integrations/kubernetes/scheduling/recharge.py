@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Terms
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import AGENT_BUSY
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError

@@ -17,7 +17,7 @@ from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected, Unavailable
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.jobs import PRIORITIES, ExpectedPod

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
-from raftalloc.core.model.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,

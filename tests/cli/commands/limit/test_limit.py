@@ -8,8 +8,8 @@ import pytest
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.api.v1 import throttle_pb2 as pb
-from raftalloc.core.model import throttle_events as events
-from raftalloc.core.model.throttle import LimitSpec, Rate
+from raftalloc.core.model.throttling import throttle_events as events
+from raftalloc.core.model.throttling.throttle import LimitSpec, Rate
 from raftalloc.server.convert.events import detail_json
 
 RATE = pb.BucketRate(dimension="requests", amount=600, period_ms=60_000, burst=50)

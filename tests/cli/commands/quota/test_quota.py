@@ -13,7 +13,7 @@ from raftalloc.cli.commands.quota.options import QuotaOptions
 from raftalloc.cli.commands.quota.tables import KIND_COLUMNS
 from raftalloc.cli.output import Exit
 from raftalloc.client.model import quotas
-from raftalloc.core.model.quota_spec import QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaSpec
 from raftalloc.errors import Rejected
 
 

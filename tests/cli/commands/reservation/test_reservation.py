@@ -7,7 +7,7 @@ import pytest
 
 from raftalloc.cli.commands.reservation.tables import HORIZON
 from raftalloc.cli.output import Exit
-from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.service import series
 
 

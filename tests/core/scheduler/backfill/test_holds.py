@@ -12,10 +12,10 @@ from raftalloc.core.model.commands import (
     Tick,
 )
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.placement_spec import PlacementSpec
-from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import describe
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain
 from raftalloc.core.scheduler import admission

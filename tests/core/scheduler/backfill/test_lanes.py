@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model.commands import HIGH, IN, LOW, MEDIUM, Constraint, Cordon, SetQueue
 from raftalloc.core.model.events import Granted, Promised, PromiseDropped, Unpromised
-from raftalloc.core.model.quota_spec import Budget
+from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.state.queue.search_budget import SEARCHES_PER_SECOND
 from tests.core.support.commands import allocate, node, provider, quota, quota_with
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness

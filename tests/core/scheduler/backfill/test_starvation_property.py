@@ -19,8 +19,8 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Release
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from tests.core.preemption.harness import HOUR, low
 from tests.core.preemption.random_clusters import (
     LABEL,

@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting, Promised, Queued
-from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
 from tests.core.support.commands import allocate, node, quota_with
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 

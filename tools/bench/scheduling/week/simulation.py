@@ -22,7 +22,7 @@ from raftalloc.config.load import load_config
 from raftalloc.core import machine
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.records import REJECTED, Outcome
-from raftalloc.core.model.reservation_templates import ExtendSeries
+from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert.request_cache import fit_to_state
 from raftalloc.server.convert.requests import parse_allocate

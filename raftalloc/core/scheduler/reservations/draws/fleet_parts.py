@@ -21,9 +21,9 @@ from typing import Any, TypeVar
 
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import GANG_ANY
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.scheduling.placement_spec import GANG_ANY
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.topology import eligible_nodes

@@ -53,9 +53,9 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, FIRST_FIT
 from raftalloc.core.model.events import AWAITING_CAPACITY, Queued
-from raftalloc.core.model.placement_spec import GANG_ANY
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.model.scheduling.placement_spec import GANG_ANY
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement

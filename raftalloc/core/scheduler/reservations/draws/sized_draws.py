@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftalloc.core import work
-from raftalloc.core.model.card_memory import smallest_card
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.resources.card_memory import smallest_card
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler import size_options
 from raftalloc.core.scheduler.feasibility import compile_request

@@ -15,11 +15,11 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.gpu_models import requested_kind
-from raftalloc.core.model.periods import COST
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.quotas.periods import COST
+from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place

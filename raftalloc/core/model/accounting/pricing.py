@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.billing import (
+from raftalloc.core.model.accounting.billing import (
     BILLED_DIMENSIONS,
     CACHE_WRITE,
     CACHE_WRITE_1H,
@@ -16,10 +16,10 @@ from raftalloc.core.model.billing import (
     OUTPUT,
     TOKEN_DIMENSIONS,
 )
-from raftalloc.core.model.costs import LIST, LIST_CURRENCIES, PricesSet
-from raftalloc.core.model.gpu_models import covers
-from raftalloc.core.model.periods import TOKENS
+from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES, PricesSet
 from raftalloc.core.model.quantities import GPU, base_kind, unit_scale
+from raftalloc.core.model.quotas.periods import TOKENS
+from raftalloc.core.model.resources.gpu_models import covers
 
 CLASS_ATTRIBUTE: Final = "class"
 COMMON_SCALE: Final = 128_000

@@ -10,8 +10,8 @@ from typing import Final, cast
 
 from raftalloc.core.model.commands import BEST_FIT, Constraint
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 
 
 @dataclass(frozen=True, slots=True)

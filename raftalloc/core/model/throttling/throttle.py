@@ -10,7 +10,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raftalloc.core.model.billing import NO_READING, MeterReading
+from raftalloc.core.model.accounting.billing import NO_READING, MeterReading
 from raftalloc.core.model.quantities import Vector
 
 REQUESTS: Final = "requests"

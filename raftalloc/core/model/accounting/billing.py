@@ -12,8 +12,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model.periods import TOKENS
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quotas.periods import TOKENS
 
 INPUT: Final = "input_tokens"
 OUTPUT: Final = "output_tokens"

@@ -9,9 +9,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model.adjustments import Adjustment
-from raftalloc.core.model.periods import DEFAULT_WARNINGS, MONTH, is_billed_kind, max_period_ms
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quotas.adjustments import Adjustment
+from raftalloc.core.model.quotas.periods import (
+    DEFAULT_WARNINGS,
+    MONTH,
+    is_billed_kind,
+    max_period_ms,
+)
 
 NO_COUNT_LIMIT: Final = -1
 """No limit on the number of allocations."""

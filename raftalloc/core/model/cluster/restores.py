@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.model.calendars import format_utc
+from raftalloc.core.model.quotas.calendars import format_utc
 
 RESTORE_PRINCIPAL: Final = "system:restore"
 """The proposer and the actor of a restore's entry. No replica or caller can have this name."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle import Circuit, LimitSpec
+from raftalloc.core.model.throttling.throttle import Circuit, LimitSpec
 
 
 @dataclass(frozen=True, slots=True)

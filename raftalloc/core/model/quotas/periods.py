@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
 from raftalloc.core.model.quantities import DURATION_MS_MAX, base_kind, unit_scale
+from raftalloc.core.model.quotas.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
 
 DAY: Final = DAILY
 WEEK: Final = WEEKLY

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftalloc.core.model.commands import CRITICAL, LOW
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 
 _SUBPRIORITY_MIN: Final = -(1 << 31)
 GRADES_PER_CLASS: Final = 1 << 32

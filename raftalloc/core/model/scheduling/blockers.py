@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued, Refused
-from raftalloc.core.model.gpu_models import MODEL_PREFIX, requested_kind
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, requested_kind
 
 RESOURCE: Final = "resource"
 POOL: Final = "pool"

@@ -1,0 +1,1 @@
+"""Prices, costs and the usage that providers bill."""

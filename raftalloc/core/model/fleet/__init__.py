@@ -1,0 +1,1 @@
+"""Nodes, pools and drains."""

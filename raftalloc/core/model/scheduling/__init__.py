@@ -1,0 +1,1 @@
+"""The terms of requests and reservations, and the reasons why they wait."""
