@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Hashable
@@ -17,8 +17,18 @@ EXTENSION_MAX: Final = 30
 """The longest lifetime, as a multiple of the query's normal interval."""
 STALE_SECONDS: Final = 2.0
 
-Fetched = tuple[bytes, bool]
-"""An encoded result, and whether it is a stale read, which should soon be replaced."""
+
+class Fetched(NamedTuple):
+    """An encoded result.
+
+    Attributes:
+        is_stale: Whether it is a stale read, which should soon be replaced.
+        is_partial: Whether the cluster is still computing a part, which the next fetch collects.
+    """
+
+    body: bytes
+    is_stale: bool = False
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +47,7 @@ class _Entry:
     previous_cost: float
     version: bytes
     cost: float = 0.0
+    is_partial: bool = False
     finished: float = math.inf
     expires: float = math.inf
 
@@ -64,8 +75,11 @@ class QueryCache:
             or entry.expires <= clock()
             or (entry.version != version and entry.task.done())
         ):
-            cost = entry.cost if entry else 0.0
-            entry = _Entry(asyncio.create_task(fetch()), clock(), cost, version)
+            task = asyncio.create_task(fetch())
+            if entry and entry.is_partial:  # The fetches up to a complete result count as one run.
+                entry = _Entry(task, entry.started, entry.previous_cost, version)
+            else:
+                entry = _Entry(task, clock(), entry.cost if entry else 0.0, version)
             self._running.add(entry.task)
             started = entry
             entry.task.add_done_callback(lambda _: self._finish(started, seconds, seconds_max))
@@ -73,9 +87,9 @@ class QueryCache:
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
         # One page that closes must not cancel the query for the others.
-        body, _ = await asyncio.shield(entry.task)
+        fetched = await asyncio.shield(entry.task)
         now = clock()
-        return Cached(body, max(now - entry.finished, 0.0), max(entry.expires - now, 0.0))
+        return Cached(fetched.body, max(now - entry.finished, 0.0), max(entry.expires - now, 0.0))
 
     def clear(self) -> None:
         """Forget all results, so that the next reads include a write."""
@@ -93,9 +107,13 @@ class QueryCache:
         entry.finished = entry.expires = asyncio.get_running_loop().time()
         if entry.task.cancelled() or entry.task.exception() is not None:
             return
-        _, is_stale = entry.task.result()
-        if is_stale:
+        fetched = entry.task.result()
+        if fetched.is_stale:
             entry.expires += STALE_SECONDS
+            return
+        if fetched.is_partial:
+            entry.is_partial = True
+            entry.expires += seconds
             return
         entry.cost = entry.finished - entry.started
         # One slow run, such as during a failover, says nothing about the query's cost.

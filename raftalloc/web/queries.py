@@ -23,6 +23,7 @@ from raftalloc.api.v1 import (
 from raftalloc.errors import InvalidRequest, Overloaded, Unavailable
 from raftalloc.web import cost, fleet, history, quota_editor, scheduling, tokens, workflows
 from raftalloc.web.arguments import parse_message
+from raftalloc.web.cache import Fetched
 from raftalloc.web.encoding import encode
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
     from raftalloc.web.arguments import Arguments
-    from raftalloc.web.cache import Cached, Fetched
+    from raftalloc.web.cache import Cached
     from raftalloc.web.sessions import Account
 
     Handler = Callable[[Client, Arguments], Awaitable[object]]
@@ -133,7 +134,9 @@ async def run(account: Account, name: str, arguments: Arguments) -> Cached:
         except Unavailable:
             data = await query.handler(account.stale_client, dict(arguments))
             stale = True
-        return encode({"data": data, "stale": stale}), stale
+        return Fetched(
+            encode({"data": data, "stale": stale}), stale, scheduling.awaits_estimate(data)
+        )
 
     key = (name, json.dumps(arguments, sort_keys=True))
     if not query.follows:

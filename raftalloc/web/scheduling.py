@@ -63,14 +63,22 @@ async def estimate_pending(client: Client, arguments: Arguments) -> queue_pb2.Li
     """Return `list_pending` with start estimates, asking again while a long forecast runs."""
     for _ in range(ESTIMATE_CALLS_MAX):
         page = await list_pending(client, dict(arguments))
-        if not page.rows or not all(_is_being_estimated(row.request) for row in page.rows):
+        if not awaits_estimate(page):
             break
     return page
 
 
-def _is_being_estimated(request: types_pb2.Allocation) -> bool:
+def awaits_estimate(response: object) -> bool:
+    """Check whether a response has no start to show yet, but will once the cluster has computed it."""
+    if isinstance(response, queue_pb2.ListQueueResponse) and response.rows:
+        return all(_is_being_computed(row.request.estimate) for row in response.rows)
+    return isinstance(response, allocator_pb2.ExplainResponse) and _is_being_computed(
+        response.estimate
+    )
+
+
+def _is_being_computed(estimate: types_pb2.StartEstimate) -> bool:
     """Behind work without a duration, the forecast has no start, and only the slower range has one."""
-    estimate = request.estimate
     has_start = estimate.start_ms or estimate.likely.median_ms
     return not has_start and "NOT_READY" in (estimate.unknown, estimate.likely.unknown)
 

@@ -220,7 +220,7 @@ def test_the_cache_keeps_no_errors_and_backs_off_only_after_two_slow_runs(run, m
         await asyncio.sleep(0.01)
         if isinstance(outcome := outcomes.pop(0), Exception):
             raise outcome
-        return outcome, False
+        return cache.Fetched(outcome)
 
     async def scenario():
         results = cache.QueryCache()

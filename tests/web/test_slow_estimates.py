@@ -1,10 +1,14 @@
-"""The Queue page waits for an estimate that outlasts one call, because it caches the result."""
+"""Pages collect an estimate that outlasts one call, although they poll costly queries rarely."""
 
-from unittest.mock import AsyncMock
+import asyncio
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.queue_pb2 import ListQueueResponse
+from raftalloc.web import queries
+from raftalloc.web.cache import QueryCache
 from raftalloc.web.scheduling import estimate_pending
 
 NOT_READY = {"unknown": "NOT_READY"}
@@ -27,3 +31,41 @@ def test_page_waits_for_a_slow_forecast_or_range(run, unfinished):
 
 def test_page_shows_a_forecast_without_waiting_for_its_range(run):
     assert estimate_from(run, {"start_ms": 5_000, "likely": NOT_READY}, RANGE).start_ms == 5_000
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("try_request", {"resources": {"cpu": "1"}, "agent_type": "crawl"}),
+        ("explain", {"request_id": 7}),
+        ("queue_estimates", {}),
+    ],
+)
+def test_polling_slows_down_only_once_the_estimate_has_arrived(run, name, arguments):
+    now = 0.0
+    estimate = None
+
+    async def explain(_request):
+        nonlocal now
+        now += 3 if estimate is NOT_READY else 0
+        return ExplainResponse(estimate=estimate)
+
+    async def list_queue(request):
+        found = None if request.without_estimates else (await explain(request)).estimate
+        return ListQueueResponse(rows=[{"request": {"estimate": found}}])
+
+    account = Mock(cache=QueryCache())
+    account.client.allocator.explain = explain
+    account.client.queue.list_queue = list_queue
+
+    async def poll(answer):
+        nonlocal now, estimate
+        now += 1_000
+        estimate = answer
+        return (await queries.run(account, name, arguments)).lifetime
+
+    async def scenario():
+        with patch.object(asyncio.get_running_loop(), "time", lambda: now):
+            return [await poll(each) for each in (NOT_READY, RANGE, NOT_READY, NOT_READY, RANGE)]
+
+    assert run(scenario())[2:] == [5, 5, 30]

@@ -1,8 +1,7 @@
 """Cache start time forecasts and ranges, and measure the forecasts' accuracy.
 
 Forecasts run one at a time in a query worker (`past_states.py`), and callers wait for a bounded
-time. A result is reused while the state is unchanged, or for up to ten times its computation time,
-so continuous polling costs about a tenth of a core. Ranges take longer, so they are computed after
+time (`shared_query.py`). Ranges take longer, so they are computed after
 the forecast, have a cooldown (`range_cooldown.py`), and may be older than it. Those that are
 missing are extrapolated (`extrapolated_ranges.py`) or left out.
 
@@ -12,23 +11,22 @@ Estimates are not logged because they can be recomputed from the log.
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgpack
 
 from raftalloc.analytics.run_times import RUNS_MIN, RecentWork
 from raftalloc.core.encoding.results import filter_by_field
 from raftalloc.core.model.events import Granted, Withdrawn
-from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.errors import Unavailable
 from raftalloc.service.reads.extrapolated_ranges import complete_ranges
 from raftalloc.service.reads.forecast import NO_HISTORY, NOT_READY, Estimate, Forecast, forecast
-from raftalloc.service.reads.past_states import LogPosition, ReaderError
+from raftalloc.service.reads.past_states import LogPosition
 from raftalloc.service.reads.range_cooldown import RangeCooldown
+from raftalloc.service.reads.shared_query import SharedQuery
 from raftalloc.service.reads.start_ranges import StartRanges
-from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -44,16 +42,9 @@ WAIT_SECONDS_MAX: Final = 3.0
 forecast still completes, for later callers.
 """
 TIMEOUT_SHARE: Final = 0.6
-CACHE_SECONDS_MAX: Final = 5.0
-LATE_CACHE_SECONDS: Final = 20.0
 INTERVALS_SECONDS_MAX: Final = 300.0
 TRACKED_MAX: Final = 100_000
 """Maximum number of estimates tracked until their requests start or are withdrawn."""
-
-logger = get_logger(__name__)
-
-
-Result = TypeVar("Result", Forecast, StartRanges)
 
 
 class Outlook(NamedTuple):
@@ -111,97 +102,6 @@ class ReadOnlyEstimator:
         return Outlook(await self.get_forecast(request_ids))
 
 
-class _SharedQuery(Generic[Result]):
-    """Runs one computation at a time, and shares its latest result among the callers."""
-
-    def __init__(
-        self,
-        engine: Engine,
-        clock: Clock,
-        compute: Callable[[list[int], bytes], Awaitable[Result]],
-        may_start: Callable[[Sequence[int]], bool] = lambda _request_ids: True,
-    ) -> None:
-        self._may_start = may_start
-        self._engine = engine
-        self._clock = clock
-        self._compute: Callable[[list[int], bytes], Awaitable[Result]] = compute
-        self._cached: Result | None = None
-        self._cached_request = b""
-        self._cached_until = 0.0
-        self._work: asyncio.Task[bool] | None = None
-
-    async def get(
-        self, request_ids: Sequence[int], request: bytes, deadline: float
-    ) -> Result | None:
-        """Wait for a result that covers these requests. Return None if none is ready in time."""
-        while not self._is_cache_valid(request_ids, request):
-            if not self._may_start(request_ids):
-                return None
-            if self._work is None:
-                self._work = self._engine.gate.spawn(
-                    self._refresh, list(request_ids), request, name="forecast"
-                )
-            is_late = self._clock.monotonic() >= deadline  # The work then serves the next call.
-            if is_late or await self._fails_or_times_out(self._work, deadline):
-                return None
-        result = self._cached
-        if request:  # Asked again, it must queue behind whatever was submitted in between.
-            self._cached = None
-        return result
-
-    def get_partial(self) -> Result | None:
-        """Return the unexpired result for pending requests, whichever of them it covers."""
-        return self._cached if self._is_cache_valid((), b"") else None
-
-    async def close(self) -> None:
-        work = self._work
-        self._work = None
-        if work is not None:
-            work.cancel()
-            await asyncio.wait([work])
-
-    def _is_cache_valid(self, request_ids: Sequence[int], request: bytes) -> bool:
-        cached = self._cached
-        requests = self._engine.state.queue.requests
-        if cached is None or request != self._cached_request:
-            return False
-        pending = [each for each in request_ids if each in requests]
-        if any(requests[each].index > cached.index for each in pending) or not cached.covers(
-            pending
-        ):
-            return False
-        # Ranges move as allocations age, even if the state does not change.
-        is_timeless = isinstance(cached, Forecast) and cached.index == self._engine.index
-        return is_timeless or self._clock.monotonic() <= self._cached_until
-
-    async def _fails_or_times_out(self, work: asyncio.Task[bool], deadline: float) -> bool:
-        """Wait for `work` until the deadline. Return True if it failed or timed out."""
-        timer = asyncio.create_task(self._clock.sleep(max(0.0, deadline - self._clock.monotonic())))
-        try:
-            await asyncio.wait([work, timer], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            timer.cancel()
-        return (
-            not work.done() or work.cancelled() or work.exception() is not None or not work.result()
-        )
-
-    async def _refresh(self, request_ids: list[int], request: bytes) -> bool:
-        """Return whether it succeeded. An exception would go unhandled once the callers have left."""
-        started_at = self._clock.monotonic()
-        try:
-            self._cached, self._cached_request = await self._compute(request_ids, request), request
-            elapsed = self._clock.monotonic() - started_at
-            # A result that outlasted its callers must keep until they ask again.
-            seconds_max = LATE_CACHE_SECONDS if elapsed > WAIT_SECONDS_MAX else CACHE_SECONDS_MAX
-            self._cached_until = started_at + elapsed + min(10 * elapsed, seconds_max)
-        except (RaftallocError, ReaderError) as error:
-            logger.info("forecast failed", why=str(error))
-            return False
-        finally:
-            self._work = None
-        return True
-
-
 class LiveEstimator:
     """Forecasts the live state in a query worker.
 
@@ -225,9 +125,9 @@ class LiveEstimator:
         self._recent_work = recent_work
         self._now_ms = now_ms
         self._on_error = on_error
-        self._forecasts = _SharedQuery(engine, clock, self._compute_forecast)
+        self._forecasts = SharedQuery(engine, clock, self._compute_forecast)
         self._cooldown = RangeCooldown(clock)
-        self._ranges = _SharedQuery(engine, clock, self._compute_ranges, self._cooldown.is_over)
+        self._ranges = SharedQuery(engine, clock, self._compute_ranges, self._cooldown.is_over)
         self._intervals: dict[RequestClass, StartIntervals] = {}
         self._intervals_until = 0.0
         self._estimated_starts: dict[int, int] = {}
@@ -265,6 +165,13 @@ class LiveEstimator:
         if self._recent_work is None or state.token - state.live_count() < RUNS_MIN:
             unknown = NO_HISTORY
         ranges = None if unknown else await self._ranges.get(request_ids, request, deadline)
+        if unknown == NOT_READY:  # Slow ranges can outlive the forecast that preceded them.
+            ranges = self._ranges.get_nowait(request_ids, request)
+        awaits_ranges = ranges is None and self._ranges.is_running
+        if request and result and not awaits_ranges:
+            # Once answered in full, a repeat must queue behind whatever was submitted in between.
+            self._forecasts.discard(request)
+            self._ranges.discard(request)
         if ranges is None and unknown in ("", NOT_READY):
             saved = self._cooldown.saved_ranges(request_ids, request, self._now_ms())
             ranges = StartRanges(index, saved)

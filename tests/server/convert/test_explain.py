@@ -19,6 +19,7 @@ from tests.core.support import specimens
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 Explain = allocator_pb2.ExplainRequest
 FITS = allocator_pb2.ExplainResponse.VERDICT_FITS_NOW
@@ -274,7 +275,9 @@ def test_grant_that_needs_a_burst_reports_it(run, tmp_path):
     run(scenario())
 
 
-def test_start_estimate_and_its_error_are_reported(run, tmp_path):
+def test_start_estimate_and_its_error_are_reported(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftalloc.service.reads.estimates.WAIT_SECONDS_MAX", WAIT_TIMEOUT_S)
+
     async def scenario():
         async with embedded_transport(tmp_path) as transport:
             await register(transport)

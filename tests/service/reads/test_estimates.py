@@ -151,19 +151,10 @@ def test_slow_forecast_returns_not_ready_before_the_client_times_out(run: Run):
 def test_slow_forecast_keeps_its_estimates_when_a_request_arrives_meanwhile(run: Run):
     async def scenario() -> None:
         harness = await EstimatorHarness().open()
-        clock, query = harness.replica.clock, harness.past.query
-
-        async def slow_query(*arguments):
-            result = await query(*arguments)
-            await clock.sleep(5)
-            return result
-
-        harness.past.query = slow_query
+        slow_down(harness, forecast=5)
         for page in ([2], [2, 3]):
             harness.apply(0, cpu_request("b", cpu=1, wait_ms=60_000))
-            caller = asyncio.create_task(harness.estimates.get_outlook(page))
-            await clock.advance(4, step=0.1)
-            found, _ = await caller
+            found, _ = await ask_then_pause(harness, 4, page)
         older, newer = (get_estimate(found, each) for each in page)
         assert (older.start_ms, older.unknown, newer.unknown) == (START_MS + 10_000, "", NOT_READY)
         await harness.close()
@@ -265,5 +256,73 @@ def test_unchanged_state_is_forecast_once(run: Run):
         harness.apply(1, Tick())
         assert first is not await estimator.get_forecast([2])
         await harness.close()
+
+    run(scenario())
+
+
+def slow_down(harness, **seconds):
+    """Make each of the worker's methods take that long."""
+    query = harness.past.query
+
+    async def slow_query(position, method, *arguments):
+        result = await query(position, method, *arguments)
+        await harness.replica.clock.sleep(seconds[method])
+        return result
+
+    harness.past.query = slow_query
+
+
+async def ask_then_pause(harness, seconds, request_ids=(), command=None):
+    request = encode_hypothetical(command, "local") if command else b""
+    caller = asyncio.create_task(harness.estimates.get_outlook(request_ids, request))
+    await harness.replica.clock.advance(seconds, step=0.5)
+    return caller.result()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_hypothetical", [True, False])
+@pytest.mark.parametrize(("forecast", "ranges", "pause"), [(4, 4, 33), (2, 2, 12), (10, 30, 8)])
+def test_asking_again_finds_a_slow_range(
+    run: Run, monkeypatch, is_hypothetical, forecast, ranges, pause
+):
+    async def scenario() -> None:
+        harness, page = await open_with_ranges(monkeypatch, 0.1)
+        slow_down(harness, forecast=forecast, ranges=ranges)
+        question = {"command": JOB} if is_hypothetical else {"request_ids": page}
+        for attempt in range(1, 8):
+            # The median of each range has passed by the next attempt, as it does behind short work.
+            harness.apply(attempt * 7_200_000, Tick())
+            outlook = await ask_then_pause(harness, pause, **question)
+            found = outlook.ranges.get(HYPOTHETICAL if is_hypothetical else page[0])
+            if found.median_ms:
+                break
+        await harness.close()
+        assert found.median_ms > START_MS
+        assert harness.spawn.frames.count("ranges") == 1
+
+    run(scenario())
+
+
+def test_slow_forecast_is_kept_for_its_caller_while_others_ask(run: Run):
+    async def scenario() -> None:
+        harness = await EstimatorHarness().open()
+        slow_down(harness, forecast=4)
+        for cpu in (1, 2, 1):
+            forecast, _ = await ask_then_pause(harness, 10, command=allocate(cpu=cpu))
+        await harness.close()
+        assert get_estimate(forecast, HYPOTHETICAL).start_ms == START_MS + 10_000
+
+    run(scenario())
+
+
+def test_repeated_hypothetical_request_queues_behind_newer_ones(run: Run):
+    async def scenario() -> None:
+        harness = await EstimatorHarness().open()
+        slow_down(harness, forecast=1)
+        await ask_then_pause(harness, 2, command=JOB)
+        harness.apply(0, cpu_request("b", cpu=4, duration_ms=5_000, wait_ms=60_000))
+        forecast, _ = await ask_then_pause(harness, 2, command=JOB)
+        await harness.close()
+        assert forecast.starts == {HYPOTHETICAL: START_MS + 15_000}
 
     run(scenario())

@@ -114,8 +114,9 @@ function likelyRange({ earliest_ms, latest_ms }) {
   return `likely ${ahead(earliest_ms, Math.floor)} ${latest_ms ? `to ${ahead(latest_ms, Math.ceil)}` : "or more"}`;
 }
 
-function estimateView({ likely, start_ms, message, assumptions }) {
+function estimateView({ likely, start_ms, unknown, message, assumptions }) {
   const hasRange = likely?.median_ms > 0;
+  if (!hasRange && !start_ms && [unknown, likely?.unknown].includes("NOT_READY")) return h("p", "Being estimated…");
   return [
     hasRange && [h("p", "Around ", fullTime(Math.max(likely.median_ms, now())), ", ", h("span.range", likelyRange(likely))), h("p.hint", RANGE_BASIS)],
     start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(Math.max(start_ms, now()))), h("p.hint", `Assuming ${assumptions.join("; ")}.`)],
