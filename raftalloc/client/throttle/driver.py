@@ -67,6 +67,7 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._sleep: asyncio.Task[None] | None = None
+        self._reminder: asyncio.Task[None] | None = None
         self._is_woken = False
         self._is_closed = False
         self._downgraded_until = -math.inf
@@ -129,7 +130,8 @@ class Driver:
             request = self.state.close(closed_error(), clock())
         if self._timer is not None:
             self._timer.cancel()
-        if tasks := [task for task in (self._task, self._sleep) if task and task.cancel()]:
+        started = (self._task, self._sleep, self._reminder)
+        if tasks := [task for task in started if task and task.cancel()]:
             await asyncio.wait(tasks)
         if request is not None:
             with contextlib.suppress(RaftallocError):  # The hold then expires.
@@ -162,6 +164,11 @@ class Driver:
             request = self.state.poll(now)
             delay = self.state.next_poll(now) - now
             is_asleep = self.state.is_asleep
+            must_remind = self.state.place.take_reminder()
+        if must_remind:
+            if self._reminder is not None:
+                self._reminder.cancel()
+            self._reminder = self.loop.create_task(self._remind())
         if is_asleep and self._sleep is None:
             self._sleep = self.loop.create_task(self._await_turn())
             self._sleep.add_done_callback(self._on_sleep_done)
@@ -218,6 +225,12 @@ class Driver:
         request = self.state.turn_request()
         while not (await self._service.await_turn(request, timeout=TOKEN_REQUEST_TIMEOUT_S)).ready:
             pass
+
+    async def _remind(self) -> None:
+        leave_trace()
+        request = self.state.turn_request(wait_ms=1)
+        with contextlib.suppress(RaftallocError):  # The token request reports an outage.
+            await self._service.await_turn(request, timeout=TOKEN_REQUEST_DEADLINE_S)
 
     def _on_sleep_done(self, task: asyncio.Task[None]) -> None:
         failure = task.cancelled() or task.exception()

@@ -2,8 +2,8 @@
 
 A driver calls `poll` at the time given by `next_poll`, sends the token request that it returns, and passes
 the result to `on_response` or `on_error`. At most one token request is outstanding. While `is_asleep`, the
-driver also waits in `AwaitTurn`, and calls `on_wake` when that ends. Times are seconds on a
-monotonic clock that keeps running while the machine is suspended.
+driver also waits in `AwaitTurn`, and calls `on_wake` when that ends. After each poll, it sends any reminder
+that `place` has. Times are seconds on a monotonic clock that keeps running while the machine is suspended.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from raftalloc.client.throttle.feedback import LIMIT, SUCCESS, CallOutcome, Erro
 from raftalloc.client.throttle.hold import Hold
 from raftalloc.client.throttle.meter import Meter
 from raftalloc.client.throttle.pacing import Pacer
+from raftalloc.client.throttle.place import PlaceKeeper
 from raftalloc.client.throttle.refusals import (
     BUDGET_REFUSALS,
     COST_EXCEEDS_BURST,
@@ -78,6 +79,7 @@ class _Outage:
     since: float
     last_seen: float
     error: Unavailable
+    has_failed: bool
 
 
 class LimiterState:
@@ -120,6 +122,7 @@ class LimiterState:
         self._sent_at = -math.inf
         self._overdue_at = math.inf
         self._pacer = Pacer()
+        self.place = PlaceKeeper()
         self._report_at = math.inf  # When to tell the cluster about local changes.
         self._deferred_at = math.inf  # The same, for changes that no one is waiting for.
         self.is_background = False
@@ -143,8 +146,13 @@ class LimiterState:
         """Whether the outstanding token request confines a 429 to a model that the error did not name."""
         return self._outstanding is not None and self._outstanding.feedback.assumes_model
 
-    def turn_request(self) -> AwaitTurnRequest:
-        return AwaitTurnRequest(name=self._provider, holder=self._holder, wait_ms=AWAIT_TURN_MS)
+    @property
+    def _is_down(self) -> bool:
+        """Whether the last token request to end has failed. Until then, the cluster may only be slow."""
+        return self._outage is not None and self._outage.has_failed
+
+    def turn_request(self, wait_ms: int = AWAIT_TURN_MS) -> AwaitTurnRequest:
+        return AwaitTurnRequest(name=self._provider, holder=self._holder, wait_ms=wait_ms)
 
     def admit(
         self, cost: Cost, now: float, is_prepaid: bool = False, bill: Bill = 0
@@ -295,6 +303,8 @@ class LimiterState:
         """Stop sleeping. If the wait failed instead, go on by polling."""
         if self._refusal is not None and self._refusal.sleeper is not None:
             self._refusal.sleeper = None
+            if is_turn:
+                self.place.on_turn()
             self._refusal.recheck_at = now if is_turn else self._refusal.received_at + RECHECK_S
 
     def invalidate(self) -> None:
@@ -343,6 +353,8 @@ class LimiterState:
             return self._start_request(now)
         self._overdue_at = now + TOKEN_REQUEST_TIMEOUT_S
         self._on_unreachable(None, now)
+        if self._is_in_line and not self._is_down:
+            self.place.on_overdue()
         return None
 
     def on_response(self, response: DrawResponse, now: float) -> None:
@@ -367,6 +379,8 @@ class LimiterState:
             return
         sent = self._end_request()
         self._outage = None
+        is_late = now - self._sent_at > TOKEN_REQUEST_TIMEOUT_S
+        self.place.on_response(response, is_late=is_late)
         if any(granted):
             # A late grant serves only the calls that are waiting now. Stock could outlast a pause.
             expires_at = self._sent_at + response.spend_ms / 1000
@@ -411,6 +425,8 @@ class LimiterState:
             if response.fallback_ms:  # Keep the share, and notice an outage when the turn is late.
                 renew_at = now + response.fallback_ms / 2000
                 refusal.recheck_at = min(refusal.retry_at + RECHECK_S, renew_at)
+            longest = self.place.longest_sleep(response.throttled.retry_after_ms / 1000)
+            refusal.recheck_at = min(refusal.recheck_at, self._sent_at + longest)
         return refusal
 
     def _schedule_report(
@@ -476,7 +492,7 @@ class LimiterState:
         if self._outage is not None and since - self._outage.last_seen <= 2 * RECHECK_S:
             since = self._outage.since
             error = error if cause else self._outage.error
-        self._outage = _Outage(since, now, error)
+        self._outage = _Outage(since, now, error, has_failed=self._is_down or cause is not None)
         if self._credit is not None:
             self._credit.on_unreachable(since)
         if cause and now < self._held_until:
@@ -485,11 +501,18 @@ class LimiterState:
             self._deferred_at = now + RENEW_INTERVAL_S
         self._serve(now)
         for waiter in self._queue:
-            if waiter.timeout == 0 or (
+            if self._skips_reply(waiter, now) or (
                 now - since >= self._outage_timeout
                 and self._fallback.ready_at(waiter.cost, now) == math.inf
             ):
                 self.time_out(waiter, now)
+
+    def _skips_reply(self, waiter: Waiter, now: float) -> bool:
+        """Check whether a call with a timeout of 0 has its answer without an overdue reply."""
+        if waiter.timeout != 0:
+            return False
+        is_refused = self._refusal is not None and self._queue.head is not waiter
+        return self._is_down or is_refused or self._fallback.ready_at(waiter.cost, now) < math.inf
 
     def _serve(self, now: float) -> None:
         """Admit waiters in order of arrival, so that small calls cannot starve a large one."""
@@ -549,7 +572,7 @@ class LimiterState:
     def _is_refused(self, waiter: Waiter, now: float) -> bool:
         """Check whether the latest token request is enough to fail a queued call without another."""
         if self._outage is not None:
-            return waiter.timeout == 0 and (
+            return self._skips_reply(waiter, now) and (
                 self._outstanding is not None or self._report_at < math.inf
             )
         refusal = self._refusal
@@ -654,7 +677,8 @@ class LimiterState:
             return ZERO, ZERO
         if head is None:
             return ZERO, costs.subtract(ahead, self._hold.stock)
-        return head.cost, costs.add(self._queue.total, ahead)
+        need = head.cost if head.timeout == 0 else self.place.need(head.cost, self._max_cost)
+        return need, costs.maximum(need, costs.add(self._queue.total, ahead))
 
     def _end_request(self) -> _TokenRequest:
         sent = self._outstanding

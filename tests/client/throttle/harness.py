@@ -165,6 +165,7 @@ class Client:
         self.alive = self.connected = True
         self.reply_delay = 0.002
         self.loses_replies = False
+        self.reminders = 0
         self.calls, self.request_times = [], []
         self._offset = 3600 * len(cluster.clients)
         self._poll_at = math.inf
@@ -267,7 +268,17 @@ class Client:
             if (request := self.state.poll(self.now)) is not None:
                 self.request_times.append(self.cluster.now)
                 self._send(request)
+            if self.state.place.take_reminder() and self.connected:
+                self._remind()
             self.wake()
+
+    def _remind(self):
+        def ignore(_is_turn):
+            pass
+
+        self.reminders += 1
+        self.cluster.listen(self._holder, ignore)
+        self.cluster.leave(self._holder, ignore)
 
     def _send(self, request):
         reachable = self.connected and self.cluster.has_quorum

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc import CallOutcome, ErrorScope, Priority, Unavailable
+from raftalloc import CallOutcome, ErrorScope, Priority
 from raftalloc.core.invariants import check
 from tests.client.throttle.harness import Cluster, passed
 
@@ -87,8 +87,8 @@ def test_a_late_reply_still_gives_a_place_at_the_back_of_the_line():
     slow = cluster.client(Priority.LOW)
     slow.reply_delay = 4
     call, impatient = slow.start(), slow.start(timeout=0)
-    cluster.run(1.1)
-    assert isinstance(impatient.result, Unavailable)
+    cluster.run(4.1)
+    assert impatient.result.code == "RATE_LIMITED"
     cluster.run(20)
     assert (call.result, slow.state.is_asleep, len(slow.request_times)) == (None, True, 1)
 

@@ -34,6 +34,13 @@ def test_clock_jump_is_excused_only_while_earlier_grants_are_spendable():
     assert_admits_exactly(oracle, BURSTS["tokens"], now=5.1)
 
 
+def test_jump_that_expires_no_hold_is_not_excused():
+    oracle = RateOracle(0)
+    oracle.on_entry(0, now=0)
+    oracle.on_entry(9_999, now=4.9)
+    assert_admits_exactly(oracle, BURSTS["tokens"], now=4.9)
+
+
 def test_fallback_share_is_withheld_and_refills_without_entries():
     oracle = RateOracle(50)
     assert_admits_exactly(oracle, BURSTS["tokens"] // 2, now=0)
