@@ -12,7 +12,7 @@ from raftalloc.core.model.commands import CRITICAL, SetQueue
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.placement import timeline
 from raftalloc.core.scheduler.backfill import planning
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import pairs, ranking
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -35,7 +35,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         monkeypatch.setattr(module, name, counted)
 
     count(timeline, "project_row")
-    count(ranking.QueueRank, "is_behind")
+    count(pairs.QueueRank, "is_behind")
     count(ranking, "next_slot")
     count(planning, "earliest_start")
     return calls

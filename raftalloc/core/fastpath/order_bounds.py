@@ -26,12 +26,30 @@ from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.scheduler.backfill import heads
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
+from raftalloc.core.scheduler.order.requesters import (
+    decode_requester,
+    requester_key,
+    requester_numbers,
+)
+from raftalloc.core.scheduler.order.rows import dense_ranks
+from raftalloc.core.state.queue import order as queue_order
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.quotas.shares import ShareCache, SharePath, compare_share_paths
 from raftalloc.core.state.root import State
 
 _SHARE_KEY = cmp_to_key(compare_share_paths)
+_RANKS_PER_CLASS = 1 << 32
+"""Exceeds every rank within a class, so that one integer can hold both."""
+_BOUNDED_KEYS = (
+    queue_order.by_subpriority,
+    queue_order.by_nominal,
+    queue_order.by_share,
+    queue_order.by_agent_holdings,
+    queue_order.by_last_service,
+)
+_IS_ORDER_BOUNDED = queue_order.KEYS == _BOUNDED_KEYS
+"""Under any other order, only classes are compared, and the slow path decides the rest."""
 
 
 class OrderBounds:
@@ -49,11 +67,11 @@ class OrderBounds:
         state = self._state
         new_class = self._new_class(priority)
         pending_class = self._pending_class(pending)
-        if pending.behind or new_class != pending_class:
+        if pending.behind or new_class != pending_class or not _IS_ORDER_BOUNDED:
             return not pending.behind and new_class > pending_class
         if new_class == OVERDUE or pending.terms.subpriority or not self._has_monotonic_shares:
             return False
-        least = drf.share_levels(self._min_usage_state, ranking.requester_key(state, pending))
+        least = drf.share_levels(self._min_usage_state, requester_key(state, pending))
         highest = self._new_shares(self._max_usage_state, quota)
         return all(compare_share_paths(share, least) < 0 for share in highest)
 
@@ -70,7 +88,7 @@ class OrderBounds:
         rivals: dict[drf.Requester, list[Queued]] = {}
         for other, own_class in zip(others, classes, strict=True):
             if own_class == lowest:
-                rivals.setdefault(ranking.requester_key(state, other), []).append(other)
+                rivals.setdefault(requester_key(state, other), []).append(other)
         has_subpriority = any(other.terms.subpriority for other in others)
         highest: list[tuple[SharePath, drf.Requester]] = []
         if self._has_monotonic_shares:
@@ -80,7 +98,7 @@ class OrderBounds:
         def is_behind(quota: int, priority: int) -> bool:
             new_class = self._new_class(priority)
             own = (state.quotas.names[quota], drf.ANY_KIND)
-            if new_class != lowest or has_subpriority:
+            if new_class != lowest or has_subpriority or not _IS_ORDER_BOUNDED:
                 return new_class < lowest
             if new_class == OVERDUE or not state.queue.uses_shares():
                 return True
@@ -124,17 +142,21 @@ class OrderBounds:
         buckets = self._state.queue.buckets
         slots = np.flatnonzero(mask)
         work.spend(100 + len(slots) // 10)
-        if state.queue.has_subpriorities() or nominal.ranks_by_nominal(state):
+        if (
+            state.queue.has_subpriorities()
+            or nominal.ranks_by_nominal(state)
+            or not _IS_ORDER_BOUNDED
+        ):
             yield from slots.tolist()
             return
         ids = buckets.head[slots]
-        classes = ranking.slot_classes(state)[slots]
+        classes = slot_classes(state)[slots]
         requesters = np.full(len(slots), -1)  # For the buckets whose rank ignores shares.
         if state.queue.uses_shares():
-            numbers = ranking.requester_numbers(state, mask)[slots]
+            numbers = requester_numbers(state, slots)
             requesters = np.where(classes < OVERDUE, numbers, -1)
         agents = buckets.agent[slots]
-        tiers = self._rank_bounds(requesters) - classes * ranking.RANKS_PER_CLASS
+        tiers = self._rank_bounds(requesters) - classes * _RANKS_PER_CLASS
         earliest, latest = tiers * (len(slots) + 2) + self._turn_bounds(agents)
         in_order = np.lexsort((ids, latest))[: heads.BUCKET_SCAN_MAX].tolist()
         counted = (each for each in in_order if always_counts(slots.item(each)))
@@ -153,7 +175,7 @@ class OrderBounds:
         """Return the lowest and highest rank by turn of each agent number, shape `(2, agents)`."""
         bounds = np.zeros((2, len(agents)), np.int64)
         if len(self._state.queue.turns.waiting) > 1 and len(agents):
-            bounds[:] = 1 + ranking.refine_by_turn(self._state, bounds[0], agents)
+            bounds[:] = 1 + dense_ranks(*self._state.queue.turns.table.take(agents, axis=1))
             bounds[:, np.isin(agents, list(self._holders.agents))] = [[0], [len(agents) + 1]]
         return bounds
 
@@ -164,7 +186,7 @@ class OrderBounds:
         bounds = np.zeros((2, max(distinct, default=0) + 2), np.int64)  # The last is for -1.
         shares: list[tuple[SharePath, int | slice, int]] = []
         for number in work.counted(distinct, 20):
-            requester = ranking.decode_requester(state, number)
+            requester = decode_requester(state, number)
             is_changed = drf.ranking_quota(state, requester[0]) in self._changed_quotas
             if not (is_changed or self.shifts_other_shares):
                 shares.append((drf.share_levels(state, requester), slice(2), number))
@@ -182,11 +204,11 @@ class OrderBounds:
         return found
 
     def _new_class(self, priority: int) -> int:
-        return ranking.priority_class(self._state, priority, None)
+        return priority_class(self._state, priority, None)
 
     def _pending_class(self, queued: Queued) -> int:
         pending = self._state.queue.requests[queued.request_id]
-        return ranking.priority_class(self._state, queued.priority, pending)
+        return priority_class(self._state, queued.priority, pending)
 
     def _new_shares(self, state: State, quota: int) -> Iterable[SharePath]:
         """Return a new request's share for each kind that may be its dominant one."""

@@ -14,7 +14,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.query.draw_prediction import predict_named
 from raftalloc.core.scheduler.feasibility import compile_request
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import pairs
 from raftalloc.core.scheduler.reservations.draws import named_draws, sized_draws
 from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
 from raftalloc.core.state.reservations.access import may_draw
@@ -82,7 +82,7 @@ def _has_rival(state: State, cancelled_id: int, draw: Queued, plan: DrawPlan) ->
     heads = buckets.head[slots]
     if (heads[may_start] != cancelled_id).any():
         return True
-    rank = ranking.QueueRank(state, draw)
+    rank = pairs.QueueRank(state, draw)
     return any(
         head not in state.planned_starts.by_id and rank.is_behind(state.queue.requests[head])
         for head in work.counted(heads[conflicts].tolist(), 20)

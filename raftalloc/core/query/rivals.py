@@ -31,7 +31,8 @@ from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import listing
+from raftalloc.core.scheduler.order.classes import outranks_wait, slot_classes
 from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
@@ -64,7 +65,7 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
         ]
     if any(each.what in records.FLEET_CHANGES for each in changes):
         waits = work.counted(state.waits.by_id.values(), 1)
-        if count := sum(not ranking.outranks_wait(state, queued, each.priority) for each in waits):
+        if count := sum(not outranks_wait(state, queued, each.priority) for each in waits):
             found.append(Change(AHEAD, WAITS, "", count, number))
     return replace(analysis, changes=(*changes, *found))
 
@@ -123,7 +124,7 @@ class _Contest:
         )
         if is_resubmitted or request_id not in state.queue.requests:
             return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
-        is_ahead = ranking.ahead_of(state, request_id)
+        is_ahead = listing.ahead_of(state, request_id)
         is_ahead |= np.isin(ids, list(state.planned_starts.claims))
         overtakes = self._gains_rank(leaving=is_rival & is_ahead)
         frees_plans = (
@@ -314,7 +315,7 @@ class _Contest:
         if not state.queue.uses_shares():
             return np.zeros(len(self._slots), np.bool_)
         own = state.queue.requests[self._queued.request_id].slot
-        classes = ranking.slot_classes(state)
+        classes = slot_classes(state)
         # Agents of one type compete too, if they take turns.
         is_other = (types != types[own]) | (len(state.queue.turns.waiting) > 1)
         peers: Mask = ((classes == classes[own]) & is_other)[self._slots]

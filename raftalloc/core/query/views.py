@@ -32,7 +32,7 @@ from raftalloc.core.model.records import (
 from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
 from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.quota.spending import held_for_calls
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import listing
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.queue import pending as state_queue
@@ -172,7 +172,7 @@ def migration_counts(state: State, node_id: str) -> tuple[int, int]:
 def pending_request(state: State, request_id: int) -> PendingRequestView | None:
     """Return a pending request, or None."""
     found = state.queue.requests.get(request_id)
-    return _pending_record(found, ranking.position(state, request_id)) if found else None
+    return _pending_record(found, listing.position(state, request_id)) if found else None
 
 
 def _pending_record(
@@ -261,10 +261,10 @@ def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequ
     requests = state.queue.requests
     found = [pending_id for pending_id in request_ids if pending_id in requests]
     if len(found) <= 1:
-        return [_pending_record(requests[each], ranking.position(state, each)) for each in found]
+        return [_pending_record(requests[each], listing.position(state, each)) for each in found]
     positions = {
         pending_id: position
-        for position, pending_id in enumerate(ranking.ordered_request_ids(state), 1)
+        for position, pending_id in enumerate(listing.ordered_request_ids(state), 1)
     }
     return [_pending_record(requests[pending_id], positions[pending_id]) for pending_id in found]
 
@@ -273,10 +273,8 @@ def queue(
     state: State, *, after: int = 0, limit: int = 100, view: TenantView | None = None
 ) -> list[QueueRow]:
     """Return a page of the queue in service order, after position `after`. O(n log n)."""
-    sort_keys = ranking.sort_keys(state)
-    order: Iterable[tuple[int, int]] = enumerate(
-        sorted(sort_keys, key=sort_keys.__getitem__)[after:], after + 1
-    )
+    classes = listing.classes_in_order(state)
+    order: Iterable[tuple[int, int]] = islice(enumerate(classes, 1), min(after, len(classes)), None)
     if view is not None:
         order = (each for each in work.counted(order, 3) if view.sees_id(each[1]))
     rows = []
@@ -288,7 +286,7 @@ def queue(
         rows.append(
             QueueRow(
                 request=request,
-                priority_class=-sort_keys[pending_id][0],
+                priority_class=classes[pending_id],
                 share_millionths=to_millionths(share),
                 planned_start_ms=plan.event.start_ms if plan and not plan.kind.expires else 0,
                 held_until_ms=plan.missed_ms if plan and plan.kind.expires else 0,

@@ -11,7 +11,7 @@ from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain_pending
 from raftalloc.core.query.restrictions import restrictions
-from raftalloc.core.scheduler.order.ranking import ordered_request_ids
+from raftalloc.core.scheduler.order.listing import ordered_request_ids
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import Harness
 

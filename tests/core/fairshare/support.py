@@ -4,7 +4,7 @@ from raftalloc.core.fairshare import drf
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import listing
 from raftalloc.core.state.quotas.shares import to_millionths
 from tests.core.support.commands import allocate, vector
 from tests.core.support.harness import HOUR
@@ -24,7 +24,7 @@ def job(agent, **fields):
 
 def order(harness):
     requests = harness.state.queue.requests
-    return [requests[each].queued.agent_id for each in ranking.ordered_request_ids(harness.state)]
+    return [requests[each].queued.agent_id for each in listing.ordered_request_ids(harness.state)]
 
 
 def share(harness, name):

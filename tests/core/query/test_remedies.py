@@ -10,7 +10,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Cancel, CommandEnvelope, Constraint, Origin, Release
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
-from raftalloc.core.scheduler.order.ranking import ordered_request_ids
+from raftalloc.core.scheduler.order.listing import ordered_request_ids
 from raftalloc.server.convert.explain import for_pending, for_request
 from raftalloc.service.reads.whatif import Fork
 from tests.core.oracle.quota_remedies import raised

@@ -16,7 +16,8 @@ from raftalloc.core.scheduler.feasibility import (
     known_options,
     required_members,
 )
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     choices_within_quota,
     start_choices,
@@ -47,7 +48,7 @@ def needs_plan(state: State, request_id: int) -> bool:
     """Return whether a request within the backfill depth is due for a search."""
     pending = state.queue.requests[request_id]
     plan = state.planned_starts.by_id.get(request_id)
-    if pending.next_plan_ms > state.now_ms or ranking.is_overdue(state, pending):
+    if pending.next_plan_ms > state.now_ms or is_overdue(state, pending):
         return False  # It must wait to retry, or `overdue.unplanned` selects it instead.
     if state.queue.settings.backfill == NO_BACKFILL or (plan and awaits_release(state, plan)):
         return plan is None or overdue.is_outdated(state, plan)
@@ -118,6 +119,6 @@ def always_counts(state: State, slot: int) -> bool:
         queued.terms.budget
         or queued.reservation_id
         or bounded_quotas(state, queued.agent_type)
-        or ranking.is_overdue(state, head)
+        or is_overdue(state, head)
         or is_throttled(state, queued)
     )

@@ -18,7 +18,8 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill import heads, lanes
 from raftalloc.core.scheduler.backfill.competitors import Competitors, footprint_of
 from raftalloc.core.scheduler.bucket_groups import group_heads, quota_paths
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue, pairs, ranking
+from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
 from raftalloc.core.scheduler.screening.ceilings import have_claims
 from raftalloc.core.scheduler.screening.options import Options
 from raftalloc.core.scheduler.screening.quotas import QuotaScreen
@@ -87,8 +88,8 @@ class LaneScan:
         slots &= buckets.next_plan_ms <= state.now_ms
         if not self._turn_owner.behind:
             pending = state.queue.requests.get(self._turn_owner.request_id)
-            own_class = ranking.priority_class(state, self._turn_owner.priority, pending)
-            slots &= ranking.slot_classes(state) >= own_class
+            own_class = priority_class(state, self._turn_owner.priority, pending)
+            slots &= slot_classes(state) >= own_class
         return slots
 
 
@@ -125,7 +126,7 @@ class _Walk:
 
     def __iter__(self) -> Iterator[int]:
         state = self._state
-        rank = ranking.QueueRank(state, self._queued)
+        rank = pairs.QueueRank(state, self._queued)
         counts: Counter[int] = Counter()
         examined = 0
         self._skip_unplanned_overdue()

@@ -56,7 +56,8 @@ from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start
 from raftalloc.core.scheduler.feasibility import (
     role_requests,
 )
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order.classes import may_hold
 from raftalloc.core.state.queue.buckets import CAPACITY, PROVIDER, QUOTA
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State
@@ -183,7 +184,7 @@ def _search_outcome(
     if start is not None:
         return _to_event(state, start)
     pending = state.queue.requests[request_id]
-    if ranking.may_hold(state, pending):
+    if may_hold(state, pending):
         delay_ms = min(REPLAN_INTERVAL_MS, state.queue.hold_ms(pending))
         return Unpromised(request_id, state.now_ms + delay_ms)
     if request_id in state.caches.unplannable:

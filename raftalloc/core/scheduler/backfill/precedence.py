@@ -18,7 +18,7 @@ from raftalloc.core.model.commands import LOWER_PRIORITY, NO_BACKFILL, NO_RECLAI
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.scheduling.grades import has_higher_grade
-from raftalloc.core.scheduler.order.ranking import may_hold
+from raftalloc.core.scheduler.order.classes import may_hold
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

@@ -12,7 +12,8 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.planned_quota import plans_under
 from raftalloc.core.scheduler.backfill.precedence import may_pass
 from raftalloc.core.scheduler.backfill.spare_access import may_use_spare_kinds, without_spare_kinds
-from raftalloc.core.scheduler.order.ranking import QueueRank, outranks_wait
+from raftalloc.core.scheduler.order.classes import outranks_wait
+from raftalloc.core.scheduler.order.pairs import QueueRank
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 

@@ -24,7 +24,8 @@ from raftalloc.core.scheduler.backfill.heads import (
     needs_plan,
     quota_allows,
 )
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import pairs, ranking
+from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     may_draw_in_part,
 )
@@ -85,12 +86,12 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
     requests = state.queue.requests
     quotas = state.quotas
     protected_count = 0
-    rank = ranking.QueueRank(state, queued)
+    rank = pairs.QueueRank(state, queued)
     if queued.request_id not in requests and rank.has_best_class():
         return
     quota_rivals_left = depth if state.rules.planned_quota else 0
     quota_path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
-    for slot in islice(ranking.slots_in_order(state, heads.BUCKET_SCAN_MAX), heads.BUCKET_SCAN_MAX):
+    for slot in islice(ranking.slots_in_order(state), heads.BUCKET_SCAN_MAX):
         work.spend(20)
         head = requests[buckets.at(slot).head]
         if head.queued.request_id == queued.request_id or not rank.is_behind(head):
@@ -101,7 +102,7 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
                 is_rival = quota_rivals_left and buckets.quota_row.item(slot) in quota_path
                 if not is_rival:
                     continue
-            if ranking.is_overdue(state, head) or is_throttled(state, head.queued):
+            if is_overdue(state, head) or is_throttled(state, head.queued):
                 continue
             if not quota_allows(state, head.queued):
                 if quota_rivals_left and any(
@@ -149,7 +150,7 @@ def _all_heads_planned(state: State, depth: int) -> bool:
     protected_count = min(depth, int(np.count_nonzero(state.queue.buckets.plannable_slots())))
     if len(state.planned_starts.by_id) < protected_count:
         return False
-    head_ids = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
+    head_ids = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state))
     plans = map(state.planned_starts.by_id.get, islice(head_ids, depth))
     return all(plan is not None and not awaits_release(state, plan) for plan in plans)
 

@@ -22,7 +22,8 @@ from raftalloc.core.scheduler.backfill.open_ended import lacks_duration
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import compile_pending
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -64,7 +65,7 @@ def _holds_with_room(state: State) -> Iterator[PlannedStart]:
             and event.nodes[0] in plan.amounts
             and not event.reservation_id  # A draw is tied to its reservation's nodes.
             and len(event.standby_nodes) < STANDBY_MAX << owner.expired_holds
-            and ranking.is_overdue(state, owner)
+            and is_overdue(state, owner)
         ):
             yield plan
 

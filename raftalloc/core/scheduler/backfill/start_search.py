@@ -67,7 +67,8 @@ from raftalloc.core.scheduler.feasibility import (
     place_members,
     required_members,
 )
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order.classes import may_hold
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     choices_within_quota,
     may_draw_in_part,
@@ -121,7 +122,7 @@ def earliest_start(
     pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
     certain = _run(forecast, pending, ahead, _NOTHING_AWAITED)
-    may_await_any = ranking.may_hold(state, pending)
+    may_await_any = may_hold(state, pending)
     if not (may_await_any or overdue.has_ranked_holds(state)):
         return certain
     # Search even if it must wait for its turn, so that `Caches.unplannable` does not depend on that.
@@ -286,7 +287,7 @@ def _awaitable_rows(state: State, pending: PendingRequest) -> Column:
 
 def _within_rank(state: State, pending: PendingRequest, rows: Column) -> Column:
     """Keep the allocation rows that a request's rank lets it await."""
-    return rows if ranking.may_hold(state, pending) else rows[is_outranked(state, pending, rows)]
+    return rows if may_hold(state, pending) else rows[is_outranked(state, pending, rows)]
 
 
 def _awaited_sets(state: State, pending: PendingRequest) -> Iterator[Column]:

@@ -23,6 +23,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_pending,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order.classes import is_overdue, may_hold
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import is_still_drawable
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
@@ -50,7 +51,7 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
         pending = state.queue.requests[request_id]
         # A change of the queue settings can end a request's right to a hold.
         is_disabled = planned.kind.expires and not (
-            overdue.has_ranked_holds(state) or ranking.may_hold(state, pending)
+            overdue.has_ranked_holds(state) or may_hold(state, pending)
         )
         is_late = planned.missed_ms <= state.now_ms
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
@@ -83,7 +84,7 @@ def drop_surplus_starts(state: State) -> Iterator[Event]:
     owners = [
         requests[request_id]
         for request_id, plan in work.counted(state.planned_starts.by_id.items(), 2)
-        if plan.kind.ends_if_surplus and not ranking.is_overdue(state, requests[request_id])
+        if plan.kind.ends_if_surplus and not is_overdue(state, requests[request_id])
     ]
     if len(owners) <= limit:
         return

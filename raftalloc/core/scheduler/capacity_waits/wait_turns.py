@@ -17,7 +17,7 @@ from raftalloc.core import work
 from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.scheduler.order.ranking import outranks_wait
+from raftalloc.core.scheduler.order.classes import outranks_wait
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.queue.plans import kind_of_wait
 from raftalloc.core.state.root import State

@@ -36,7 +36,7 @@ from raftalloc.core.placement.reservations import placement_ids
 from raftalloc.core.placement.timeline import release_times
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.backfill.open_ended import has_ignored_end
-from raftalloc.core.scheduler.order.ranking import outranks_wait
+from raftalloc.core.scheduler.order.classes import outranks_wait
 from raftalloc.core.state.queue.plans import PlannedStart, kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.templates import Template

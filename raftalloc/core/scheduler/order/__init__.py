@@ -1,6 +1,12 @@
 """Queue order: which pending request goes first.
 
-Start with `ranking`, which orders the queue buckets. `cursors` selects the request to try within a
-bucket. `overdue` selects the requests to protect from starvation, and `preemptors_first` avoids
-starting a request that another would preempt at once.
+`state.queue.order` states the order. Three modules apply it, with the help of `classes`, `requesters`
+and `rows`:
+
+    ranking   to queue buckets, for admission and backfill
+    pairs     to two requests
+    listing   to all requests, for queries
+
+`cursors` selects the request to try within a bucket. `overdue` selects the requests to protect from
+starvation, and `preemptors_first` avoids starting a request that another would preempt at once.
 """

@@ -35,7 +35,8 @@ from raftalloc.core.model.events import Aged
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.start_search import is_plannable_if_overdue
-from raftalloc.core.scheduler.order import overtaking, ranking
+from raftalloc.core.scheduler.order import overtaking
+from raftalloc.core.scheduler.order.classes import slot_classes
 from raftalloc.core.state.queue.overdue_use import METERED_INTERVALS, SHARE_MAX, WHOLE
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.root import State
@@ -107,7 +108,7 @@ def _candidates(state: State, period: int) -> Iterator[PendingRequest]:
     ageing_ms = queue.settings.ageing_ms
     work.spend(20 + len(buckets.status) // 50)
     # An overdue head needs 0 more intervals.
-    intervals = OVERDUE - ranking.slot_classes(state)
+    intervals = OVERDUE - slot_classes(state)
     oldest, queued_ms = buckets.head.copy(), buckets.queued_ms.copy()
     for bucket in work.counted(buckets.by_key.values() if len(queue.turns.waiting) > 1 else (), 1):
         if bucket.is_shared:  # Other agents may keep taking the head's turn.

@@ -1,6 +1,6 @@
 """Select the overdue requests whose start must be planned before another request overtakes them.
 
-An overdue request ranks above every priority (`ageing`, `ranking.is_overdue`). Ordinary backfill
+An overdue request ranks above every priority (`ageing`, `classes.is_overdue`). Ordinary backfill
 looks only at the first few buckets. This module looks at the whole queue, so that requests which
 cannot be planned hide no others.
 
@@ -32,8 +32,8 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.feasibility import compile_pending
-from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.scheduler.order.ranking import is_overdue
+from raftalloc.core.scheduler.order import pairs
+from raftalloc.core.scheduler.order.classes import is_overdue, priority_class, slot_classes
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import choices_within_quota
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest
@@ -68,7 +68,7 @@ def overdue_slots(state: State) -> SlotMask:
         return np.zeros(len(buckets.status), np.bool_)
     slots: SlotMask = buckets.plannable_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
     if np.count_nonzero(slots):
-        slots &= ranking.slot_classes(state) == OVERDUE
+        slots &= slot_classes(state) == OVERDUE
     return slots
 
 
@@ -168,14 +168,14 @@ def unplanned(
                 slots &= buckets.head < head.queued.request_id
             continue
         searches_left -= 1
-        if overtaker is None or ranking.is_ahead(state, head, overtaker):
+        if overtaker is None or pairs.is_ahead(state, head, overtaker):
             yield head.queued
 
 
 def _clear_later_heads(state: State, slots: SlotMask, overtaker: Queued) -> None:
     """Clear the slots behind an overtaker that is itself in the overdue class, which arrival orders."""
     pending = state.queue.requests.get(overtaker.request_id)  # None for a new request.
-    if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
+    if pending and priority_class(state, pending.queued.priority, pending) == OVERDUE:
         slots &= state.queue.buckets.head < pending.queued.request_id
 
 
@@ -200,7 +200,7 @@ def _least_recently_tried(state: State, slots: SlotMask) -> PendingRequest | Non
 
 
 def is_outdated(state: State, plan: PlannedStart) -> bool:
-    """Return whether the plan of a request that `ranking.may_hold` must be replaced.
+    """Return whether the plan of a request that `classes.may_hold` must be replaced.
 
     That is so if it keeps only quota which is now free, or was made before a hold was allowed.
     """
@@ -260,7 +260,7 @@ def _old_plans_ahead(
 ) -> list[PlannedStart]:
     """Select the plans of the requests ahead that have waited for an ageing interval."""
     queue = state.queue
-    rank = ranking.QueueRank(state, queued)
+    rank = pairs.QueueRank(state, queued)
     selected = []
     for plan in work.counted(plans, 2):
         owner = queue.requests[plan.event.request_id]

@@ -26,7 +26,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.scheduler.size_options import as_placed
 from raftalloc.core.scheduler.turn import Turn
 from raftalloc.core.state.queue.buckets import SlotMask
@@ -53,7 +53,7 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
     if queued.request_id in state.planned_starts.claims:
         return False  # It is a preemptor itself, and keeps what its victims free.
     # An overdue request may need no more than its minimum run time, so yielding could starve it.
-    return not (settings.min_run_ms and ranking.is_overdue(state, pending))
+    return not (settings.min_run_ms and is_overdue(state, pending))
 
 
 def find_preemptor(

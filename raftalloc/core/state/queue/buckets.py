@@ -32,6 +32,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.state.queue.agent_turns import AgentLines
 from raftalloc.core.state.queue.fitting import mark_fitting
+from raftalloc.core.state.queue.order import FIELD_KEYS, field_values
 from raftalloc.core.state.strings import StringPool
 
 BucketKey = tuple[object, ...]
@@ -93,6 +94,8 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         else (),
         # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
+        # A bucket has one place in the queue order.
+        *field_values(queued),
     )
 
 
@@ -190,11 +193,12 @@ class QueueBuckets:
         self.requeued_count = 0
         self.status = np.zeros(_SLOTS_MIN, np.int64)
         self.quota_row = np.full(_SLOTS_MIN, -1, np.int64)
-        # Sort keys for `scheduler.order.ranking`. `level` is the number of priority classes that the
+        # Sort keys for `scheduler.order`. `level` is the number of priority classes that the
         # head has gained by ageing. `pending.Queue` writes it, and the head's other fields below.
         self.candidate = np.full(_SLOTS_MIN, _NO_CANDIDATE, np.int64)
         self.priority = np.zeros(_SLOTS_MIN, np.int64)
         self.subpriority = np.zeros(_SLOTS_MIN, np.int64)
+        self.order_fields = np.zeros((len(FIELD_KEYS), _SLOTS_MIN), np.int64)
         self.level = np.zeros(_SLOTS_MIN, np.int64)
         self.agent_type = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_types`.
         self.agent = np.zeros(_SLOTS_MIN, np.int64)  # The head's number in `AgentTurns.table`.
@@ -515,6 +519,7 @@ class QueueBuckets:
             self.draws.setdefault(queued.reservation_id, {})[slot] = None
         self.priority[slot] = queued.priority
         self.subpriority[slot] = queued.terms.subpriority
+        self.order_fields[:, slot] = field_values(queued)
         self.agent_type[slot] = self._types.acquire(queued.agent_type)
         # The family is the bucket key without the amounts, numbered through its text.
         family = [
@@ -572,6 +577,7 @@ class QueueBuckets:
         self._groups.sweep()
         for name in _ZEROED_ARRAYS:
             getattr(self, name)[slot] = 0
+        self.order_fields[:, slot] = 0
         self._node_needs[slot] = 0
         self._provider_needs[slot] = 0
         self._amounts[slot] = 0
@@ -584,6 +590,7 @@ class QueueBuckets:
     def _grow(self) -> None:
         old_slots = len(self.status)
         self._resize(old_slots * 2, self._node_needs.shape[1])
+        self.order_fields = np.pad(self.order_fields, [(0, 0), (0, old_slots)])
         self._slots += [None] * old_slots
         self._free = list(range(old_slots * 2 - 1, old_slots - 1, -1))
 

@@ -1,4 +1,4 @@
-"""Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests.
+"""Pending requests and the scheduler settings. `order` states the order of the requests.
 
 The starved head of a bucket rises to the class `OVERDUE` (see `scheduler.order.ageing`). Freed
 capacity is kept for it, and for the first blocked requests, in a hold.
@@ -348,7 +348,7 @@ class Queue:
         enqueue_times = self._by_type.setdefault(pending.queued.agent_type, OrderedDict())
         enqueue_times[pending.queued.request_id] = pending.queued_ms
 
-    # Priority classes and ageing; see `scheduler.order.ranking`.
+    # Priority classes and ageing; see `scheduler.order.classes`.
 
     def uses_shares(self) -> bool:
         """Return whether the queue order depends on fair shares."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import combinations
-from random import Random
 
 import numpy as np
 import pytest
@@ -11,10 +10,11 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import listing, pairs, ranking
 from tests.core.fairshare.support import FAIR_ORDERS, job, team
 from tests.core.support.commands import node
 from tests.core.support.harness import HOUR, MINUTE, Harness
+from tools.support.choices import SeededRandom
 
 ORDERS = (commands.FIFO, commands.PRIORITY, *FAIR_ORDERS)
 TEAMS = "abcd"
@@ -22,13 +22,13 @@ CORES = 12
 
 
 def random_agent(rng):
-    return f"{rng.choice(TEAMS)}_{rng.randrange(3)}"
+    return f"{rng.choice(TEAMS)}_{rng.choice(range(3))}"
 
 
 @pytest.fixture(params=range(24))
 def harness(request):
     """Build a full node with 30 waiting requests, many of which tie in some keys."""
-    rng = Random(request.param)
+    rng = SeededRandom(request.param)
     settings = commands.SetQueue(order=ORDERS[request.param % len(ORDERS)], ageing_ms=HOUR)
     harness = Harness(settings, node("n1", cpu=CORES, memory=999), team("group"), replicas=None)
     parents = rng.choice([["root"], ["root", "group"]])
@@ -57,18 +57,18 @@ def test_every_form_gives_the_listed_order(harness):
     listed = [row.request.request_id for row in views.queue(state)]
     assert len(listed) == 30
 
-    assert ranking.ordered_request_ids(state) == listed
-    assert [ranking.position(state, each) for each in listed] == list(range(1, 31))
+    assert listing.ordered_request_ids(state) == listed
+    assert [listing.position(state, each) for each in listed] == list(range(1, 31))
     for first, second in combinations(map(requests.get, listed), 2):
-        assert ranking.is_ahead(state, first, second.queued)
-        assert not ranking.is_ahead(state, second, first.queued)
+        assert pairs.is_ahead(state, first, second.queued)
+        assert not pairs.is_ahead(state, second, first.queued)
 
     for bucket in buckets.by_key.values():
         assert list(bucket.in_order()) == [each for each in listed if each in bucket.requests]
 
     slots = list(dict.fromkeys(requests[each].slot for each in listed))
     assert list(ranking.heads_in_order(state, buckets.occupied())) == slots
-    assert list(ranking.slots_in_order(state, 99)) == slots
+    assert list(ranking.slots_in_order(state)) == slots
     tiers = ranking.request_tiers(state, np.array(slots), buckets.head[slots])
     assert np.lexsort((buckets.head[slots], tiers)).tolist() == list(range(len(slots)))
 

@@ -22,7 +22,7 @@ from raftalloc.core.scheduler.backfill.blocking_plan import held_rejection
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.backfill.planned_quota import find_conflict
 from raftalloc.core.scheduler.capacity_waits import waits
-from raftalloc.core.scheduler.order.ranking import is_overdue
+from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.scheduler.reservations.booking.backlog import Backlog
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.queue.plans import PlannedStart

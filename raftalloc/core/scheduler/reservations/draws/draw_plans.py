@@ -13,7 +13,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.start_search import known_start
 from raftalloc.core.scheduler.feasibility import compile_pending
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order.classes import priority_class
 from raftalloc.core.scheduler.reservations.draws import (
     draw_rules,
     fleet_parts,
@@ -95,7 +95,7 @@ def next_members(queued: Queued) -> Queued:
 def rank(state: State, queued: Queued) -> tuple[int, int]:
     """Return a sort key that puts the highest priority class first, then the oldest request."""
     pending = state.queue.requests.get(queued.request_id)
-    return -ranking.priority_class(state, queued.priority, pending), queued.request_id
+    return -priority_class(state, queued.priority, pending), queued.request_id
 
 
 def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:

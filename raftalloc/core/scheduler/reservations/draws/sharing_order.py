@@ -29,7 +29,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import classes
 from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
@@ -391,7 +391,7 @@ class Turns:
         return self._is_overdue(ahead) or rank(ahead.queued).shares < rank(queued).shares
 
     def _is_overdue(self, pending: PendingRequest) -> bool:
-        return ranking.priority_class(self._state, pending.queued.priority, pending) == OVERDUE
+        return classes.priority_class(self._state, pending.queued.priority, pending) == OVERDUE
 
     def _is_excluded(self, priority_class: int, rank: Rank) -> bool:
         """Return whether a skipped request that keeps capacity excludes this class and rank.

@@ -1,0 +1,122 @@
+"""Compare two requests in the queue order. One of them may be new."""
+
+from __future__ import annotations
+
+from raftalloc.core.fairshare import agents, counting, drf, nominal
+from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
+from raftalloc.core.scheduler.order.requesters import requester_key
+from raftalloc.core.state.queue.agent_turns import AgentTurn
+from raftalloc.core.state.queue.order import KEYS, ByField
+from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
+from raftalloc.core.state.quotas.shares import compare_share_paths
+from raftalloc.core.state.root import State
+
+
+def is_ahead(state: State, pending: PendingRequest, queued: Queued) -> bool:
+    """Return whether `pending` ranks before `queued`, which may be new or pending."""
+    return QueueRank(state, queued).is_behind(pending)
+
+
+class QueueRank:
+    """The rank of a new or pending request. Valid only while the state is unchanged.
+
+    A new request ranks as if it were pending, since it can make a kind contested.
+    """
+
+    def __init__(self, state: State, queued: Queued) -> None:
+        is_new = queued.request_id not in state.queue.requests
+        if queued.reservation_id and not is_new:  # Its fleet part has another agent type.
+            queued = state.queue.requests[queued.request_id].queued
+        self._state = state
+        self._request_id = queued.request_id
+        self._comparison = _Comparison(state, queued, is_new=is_new)
+        self._ranked = self._ranked_as(queued)
+
+    def has_best_class(self) -> bool:
+        """Return whether every bucket is of a lower class, which is cheaper to learn than their order."""
+        classes = slot_classes(self._state)
+        return bool(classes.item(classes.argmax()) < _class_of(self._state, self._ranked))
+
+    def is_behind(self, pending: PendingRequest) -> bool:
+        """Return whether this request ranks after `pending`."""
+        order = self._comparison.compare(self._ranked_as(pending.queued), self._ranked)
+        return order < 0 if order else pending.queued.request_id < self._request_id
+
+    def _ranked_as(self, queued: Queued) -> Queued:
+        """Return a request itself, or its pending preemptor if that ranks later."""
+        latest = queued
+        while preemptor := self._state.queue.requests.get(queued.behind):
+            queued = preemptor.queued
+            if self._comparison.compare(latest, queued) < 0:
+                latest = queued
+        return latest
+
+
+class _Comparison:
+    """Implements `order.Requests` for a pair. A negative result puts the first request first."""
+
+    def __init__(self, state: State, queued: Queued, *, is_new: bool) -> None:
+        self._nominal_ranks = None
+        if nominal.ranks_by_nominal(state):
+            self._nominal_ranks = nominal.slot_ranks(state, queued if is_new else None)
+        if is_new and state.queue.uses_shares():
+            state = counting.of(state).assuming_request(state, queued)
+        self._state = state
+        self._first = self._second = queued
+        self._turns: dict[tuple[int, bool], AgentTurn] = {}
+
+    def compare(self, first: Queued, second: Queued) -> int:
+        """Compare by every key but arrival. Return 0 for a tie."""
+        first_class = _class_of(self._state, first)
+        second_class = _class_of(self._state, second)
+        if first_class != second_class or first_class == OVERDUE:
+            return second_class - first_class
+        self._first, self._second = first, second
+        for key in KEYS:
+            if difference := key(self):
+                return difference
+        return 0
+
+    def uses_priorities(self) -> bool:
+        return self._state.queue.uses_priorities()
+
+    def field(self, key: ByField) -> int:
+        return key.read(self._first) - key.read(self._second)
+
+    def nominal_ranks(self) -> int:
+        ranks = self._nominal_ranks
+        if ranks is None:
+            return 0
+        return int(ranks.item(self._slot(self._first)) - ranks.item(self._slot(self._second)))
+
+    def share_ranks(self) -> int:
+        state = self._state
+        if not state.queue.uses_shares():
+            return 0
+        first, second = requester_key(state, self._first), requester_key(state, self._second)
+        if first == second:
+            return 0
+        return compare_share_paths(drf.share_levels(state, first), drf.share_levels(state, second))
+
+    def turn_part(self, index: int) -> int:
+        if not self._state.queue.turns.waiting:
+            return 0
+        return self._turn(self._first)[index] - self._turn(self._second)[index]
+
+    def _slot(self, queued: Queued) -> int:
+        """Return a request's index in `nominal.slot_ranks`, where a new request is last."""
+        pending = self._state.queue.requests.get(queued.request_id)
+        return pending.slot if pending else -1
+
+    def _turn(self, queued: Queued) -> AgentTurn:
+        is_in_type = self._first.agent_type == self._second.agent_type
+        key = queued.request_id, is_in_type
+        if key not in self._turns:  # That of a new agent costs a search.
+            self._turns[key] = agents.turn_of(self._state, queued, is_in_type=is_in_type)
+        return self._turns[key]
+
+
+def _class_of(state: State, queued: Queued) -> int:
+    # Look up by ID, because `queued` may be just one alternative of the request.
+    return priority_class(state, queued.priority, state.queue.requests.get(queued.request_id))

@@ -1,0 +1,104 @@
+"""The queue order. Admission, backfill, listings and estimates all derive theirs from `KEYS`.
+
+Requests are ordered by class, then by `KEYS`, and last by arrival. Each policy leaves some out:
+
+    fifo                      arrival
+    priority                  class, subpriority, arrival
+    fair_share                nominal, hierarchical DRF share, the agent's turn, arrival
+    priority_with_fairshare   all of them (the default)
+    fair_tree and priority_with_fair_tree use historical usage as the share.
+
+A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. Ageing
+lifts a starved request to `OVERDUE`, one above `CRITICAL`, where arrival alone counts. `fifo` starts
+every request there.
+
+To break ties by a field of the request, add a `ByField` to `KEYS`. That changes decisions, so it
+needs a named rule before it is released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Protocol, TypeVar
+
+from raftalloc.core.model.events import Queued
+
+_Ranks = TypeVar("_Ranks")
+_Ranks_co = TypeVar("_Ranks_co", covariant=True)
+
+
+class Requests(Protocol[_Ranks_co]):
+    """The requests to order. Each method ranks them, lowest first, or returns None if they all tie.
+
+    `scheduler.order.rows` returns a column for many requests, and `scheduler.order.pairs` the
+    difference between two.
+    """
+
+    def uses_priorities(self) -> bool: ...
+    def field(self, key: ByField, /) -> _Ranks_co | None: ...
+    def nominal_ranks(self) -> _Ranks_co | None: ...
+    def share_ranks(self) -> _Ranks_co | None: ...
+    def turn_part(self, index: int, /) -> _Ranks_co | None: ...
+
+
+class Key(Protocol):
+    """One criterion of the order."""
+
+    def __call__(self, requests: Requests[_Ranks], /) -> _Ranks | None: ...
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ByField:
+    """Serve the lowest value of a request's field first. Each value has queue buckets of its own.
+
+    Attributes:
+        is_priority: Whether the policies that ignore priorities ignore this key too.
+    """
+
+    read: Callable[[Queued], int]
+    is_priority: bool = False
+
+    def __call__(self, requests: Requests[_Ranks]) -> _Ranks | None:
+        if self.is_priority and not requests.uses_priorities():
+            return None
+        return requests.field(self)
+
+
+by_subpriority: Final = ByField(lambda queued: -queued.terms.subpriority, is_priority=True)
+
+
+def by_nominal(requests: Requests[_Ranks]) -> _Ranks | None:
+    """Serve requests within a nominal quota before those that borrow (`fairshare.nominal`)."""
+    return requests.nominal_ranks()
+
+
+def by_share(requests: Requests[_Ranks]) -> _Ranks | None:
+    """Serve the quota with the lowest weighted share first (`fairshare.drf`)."""
+    return requests.share_ranks()
+
+
+def by_agent_holdings(requests: Requests[_Ranks]) -> _Ranks | None:
+    """Serve the agent that holds least first (`fairshare.agents`)."""
+    return requests.turn_part(0)
+
+
+def by_last_service(requests: Requests[_Ranks]) -> _Ranks | None:
+    """Serve the agent whose last grant is oldest first."""
+    return requests.turn_part(1)
+
+
+KEYS: Final[tuple[Key, ...]] = (
+    by_subpriority,
+    by_nominal,
+    by_share,
+    by_agent_holdings,
+    by_last_service,
+)
+"""The order within a class, the most significant key first."""
+FIELD_KEYS: Final = tuple(key for key in KEYS if isinstance(key, ByField))
+
+
+def field_values(queued: Queued) -> list[int]:
+    """Return a request's value for each of `FIELD_KEYS`."""
+    return [key.read(queued) for key in FIELD_KEYS]
