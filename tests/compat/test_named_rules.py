@@ -19,6 +19,61 @@ RELEASED_RULES = {
     for version, names in surface.load(f"{surface.LATER_RELEASES[-1]}/surface")["rules"].items()
 }
 """The names of the rules that are on in each released version."""
+SPLIT_RULES = {
+    "minimal_victims": ("minimal_victims", "single_notices"),
+    "planned_quota": ("planned_quota", "planned_topology", "distant_starts"),
+    "bounded_holds": ("bounded_holds", "short_work_in_holds"),
+    "adaptive_scaling": (
+        "adaptive_scaling",
+        "fixed_nodes_first",
+        "node_replacement",
+        "spread_scaling",
+        "pool_consolidation",
+        "elastic_whole_nodes",
+    ),
+    "flexible_draws": ("waiting_draws", "unreserved_kinds"),
+    "booking_precedence": ("booking_precedence", "later_occurrences", "cordoned_bookings"),
+    "node_id_matching": ("node_id_matching", "external_bindings"),
+    "strict_delegation": ("strict_delegation", "node_owners"),
+    "contested_shares": ("contested_shares", "nominal_first", "agent_turns"),
+    "flexible_bookings": ("bookings_move_aside", "bookings_change_in_place"),
+    "prompted_searches": (
+        "prompted_searches",
+        "uncapped_critical",
+        "short_victims_yield",
+        "rivals_as_granted",
+        "reclaim_before_subpriority",
+        "acyclic_reclaim",
+    ),
+    "announced_ends": (
+        "drain_notices",
+        "early_close_notices",
+        "forced_ends_requeue",
+        "honoured_bursts",
+        "finished_victims",
+        "distant_overbooking",
+    ),
+    "open_ended_plans": (
+        "open_ended_plans",
+        "late_start_slack",
+        "spare_kinds",
+        "provider_window_ends",
+        "uncertain_victims",
+        "standby_nodes",
+        "overdue_victims_last",
+    ),
+    "contended_order": (
+        "idle_reservations_exempt",
+        "nested_sole_users",
+        "nominal_above_default",
+        "nominal_on_short_kinds",
+        "newcomers_take_turns",
+    ),
+    "queued_calls": ("budget_queue", "observed_pace"),
+}
+"""The present names of the released rules that guarded several behaviours."""
+UNNAMED_RULES = {"generated_agent_ids": 6}
+"""The first version of each rule that was released as a comparison of version numbers."""
 LOGS_BY_RULE = json.loads((Path(__file__).parent / "golden/decisions/by_rule.json").read_bytes())
 """The logs for versions 1 and 2, which cover the rules up to version 3."""
 WITHOUT_LOG = {
@@ -77,20 +132,27 @@ CASES = [
 ]
 
 
+def present_names(rule):
+    return SPLIT_RULES.get(rule, (rule,))
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize(("rule", "version"), [case for case in CASES if case not in WITHOUT_LOG])
 def test_flipping_a_rule_changes_a_recorded_log(rule, version, monkeypatch):
     log = LOGS_BY_RULE[rule][str(version)] if version < 3 else f"rules{version}/named/{rule}"
     rules = RULES[version]
     assert first_difference(log) is None
-    monkeypatch.setitem(RULES, version, replace(rules, **{rule: not getattr(rules, rule)}))
+    flipped = {name: not getattr(rules, name) for name in present_names(rule)}
+    monkeypatch.setitem(RULES, version, replace(rules, **flipped))
     assert first_difference(log) is not None
 
 
 @pytest.mark.parametrize("version", RELEASED_RULES)
 def test_released_version_has_exactly_its_released_rules(version):
     enabled = {name for name, is_on in asdict(RULES[version]).items() if is_on}
-    assert enabled == set(RELEASED_RULES[version])
+    named = {name for rule in RELEASED_RULES[version] for name in present_names(rule)}
+    unnamed = {name for name, since in UNNAMED_RULES.items() if since <= version}
+    assert enabled == named | unnamed
 
 
 def test_newest_version_has_every_rule():

@@ -118,7 +118,7 @@ class Workload:
                 yield self._entry([ResumeScheduling() if is_paused else PauseScheduling()])
             elif self.state.rules_version > 2 and self.uses("gaps", 0.03):
                 yield self._entry([self._gap()])
-            elif self.state.rules.queued_calls and self.uses("call_bursts", 0.02):
+            elif self.state.rules.observed_pace and self.uses("call_bursts", 0.02):
                 yield from self._call_burst()
             elif self.uses("batches", 0.04):
                 yield self._entry(self._batch())
@@ -416,7 +416,7 @@ class Workload:
     def drain(self) -> c.Drain:
         at_ms = self.pick(0, self.now_ms + self.period_or_zero())
         drain = c.Drain(self.node_id(), at_ms, self.pick(True, False))
-        if self.state.rules.flexible_bookings and self.pick(True, False):
+        if self.state.rules.bookings_change_in_place and self.pick(True, False):
             start_ms = at_ms and at_ms + self.pick(0, 0, 900_000)
             return replace(drain, deadline_ms=0, start_ms=start_ms, duration_ms=self.period())
         return drain
@@ -434,7 +434,7 @@ class Workload:
     def reserve(self) -> c.Reserve:
         definitions = (each.event for each in self.state.templates.by_id.values())
         named = [each for each in definitions if each.name and not (each.cron or each.trigger)]
-        if named and self.state.rules.flexible_bookings and self.pick(True, False):
+        if named and self.state.rules.bookings_change_in_place and self.pick(True, False):
             return self._resize_reservation(self.rng.choice(named))
         booking = c.Reserve(
             *self.owner(),
@@ -488,7 +488,7 @@ class Workload:
         series = [key for key, each in self.state.templates.by_id.items() if each.event.cron]
         minute_ms = self.now_ms // 60_000 * 60_000
         starts = tuple(range(minute_ms, minute_ms + 300_000, 60_000))
-        schedule = starts if self.state.rules.booking_precedence else ()
+        schedule = starts if self.state.rules.later_occurrences else ()
         return ExtendSeries(self.any_id(series), starts[:2], schedule=schedule)
 
     def delegate(self) -> c.DelegateBudget:

@@ -295,8 +295,8 @@ def _draw(state: State, command: Allocate, queued: Queued) -> Decision:
     rejection = yield from named_draws.start_new(state, queued)
     if rejection is None:
         return _granted_outcome(state, queued.request_id, queued.count)
-    # Only with the rule `flexible_draws` can a request wait for its reservation.
-    if not (command.wait_ms and state.rules.flexible_draws):
+    # Only with the rule `waiting_draws` can a request wait for its reservation.
+    if not (command.wait_ms and state.rules.waiting_draws):
         return rejection
     if impossible := named_draws.check_waitable(state, queued):
         return impossible

@@ -1,4 +1,4 @@
-"""Announce the deadlines of drains and pool evictions (the rule `announced_ends`).
+"""Announce the deadlines of drains and pool evictions (the rule `drain_notices`).
 
 One grace period before a deadline, the allocations that would outlast it get a preemption notice, as do
 the gangs that they would leave too small. They end as `DRAINED`, and are requeued like any victim. A nearer

@@ -17,7 +17,7 @@ from raftalloc.core.state.root import State
 def end_all(
     state: State, ids: list[int], reason: str, *, completes_moves: bool = False
 ) -> Iterator[Event]:
-    """End allocations now, and with the rule `announced_ends` requeue those that asked for it.
+    """End allocations now, and with the rule `forced_ends_requeue` requeue those that asked for it.
 
     With `completes_moves`, one that lives on in its replacement ends as `MIGRATED`.
     """
@@ -51,5 +51,5 @@ def _give_notice(state: State, rows: list[int]) -> Iterator[Event]:
 
 def _requeues(state: State, row: int) -> bool:
     """Return whether an allocation returns to the queue. Half of a migration lives on in the other."""
-    is_wanted = state.rules.announced_ends and state.allocations.get(row, "again") != 0
+    is_wanted = state.rules.forced_ends_requeue and state.allocations.get(row, "again") != 0
     return is_wanted and with_other_half(state, row) == [row]

@@ -128,7 +128,7 @@ def check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> R
 def _check_extension_bursts(state: State, row: int, ends_ms: int) -> Rejection | None:
     """Check that the extra time needs no burst, since a burst honours durations."""
     quotas = state.quotas
-    if not (quotas.bursts and state.rules.announced_ends) or state.is_uncharged(row):
+    if not (quotas.bursts and state.rules.honoured_bursts) or state.is_uncharged(row):
         return None
     priority = state.allocations.get(row, "priority")
     for quota in quotas.chain(state.allocations.get(row, "quota")):

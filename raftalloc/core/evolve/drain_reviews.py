@@ -39,5 +39,5 @@ def on_entry(state: State, previous_ms: int) -> None:
 def on_change(state: State) -> None:
     """Request a review if any notice could be due or withdrawn."""
     may_have_deadline = state.fleet.timed_drains or state.pools.evictions
-    if state.rules.announced_ends and (may_have_deadline or FOR_NODE in state.allocations.victims):
+    if state.rules.drain_notices and (may_have_deadline or FOR_NODE in state.allocations.victims):
         state.freed.needs_drain_review = True

@@ -273,7 +273,7 @@ def on_quota_charged(state: State, quota: int, sign: int) -> None:
 
 def on_drawn(state: State) -> None:
     """Reorder the queue when a draw starts or ends, because the share of the reservation's quota changes."""
-    if state.rules.contended_order:
+    if state.rules.idle_reservations_exempt:
         on_reordered(state)
 
 

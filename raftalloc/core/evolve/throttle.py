@@ -105,7 +105,7 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
         limit = settle_hold(_load(state, provider, scope), previous, None, charged)
         _store(state, provider, limit)
     state.throttle.put_holder(event)
-    if state.rules.queued_calls:
+    if state.rules.observed_pace:
         pace.count_calls(provider, previous, event, state.now_ms)
     provider.clock = max(provider.clock, event.clock)
     if previous and previous.probe and not event.probe:

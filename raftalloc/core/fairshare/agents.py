@@ -6,7 +6,7 @@ any kind that it waits for. Among equals, the one whose last grant is oldest goe
 An agent that waits alone for its type has the first turn. Types with equal shares therefore keep the order
 of arrival. Otherwise every newcomer would pass the old requests, and outdate their plans.
 
-With the rule `contended_order`, an agent that begins to wait passes only the agent that was served last, so a
+With the rule `newcomers_take_turns`, an agent that begins to wait passes only the agent that was served last, so a
 stream of new IDs cannot starve earlier agents. While any type has several waiting agents, the last grant also
 counts for a type's only waiting agent, which would otherwise win every tie.
 """
@@ -30,7 +30,7 @@ _TOTAL_BITS = 8
 
 def takes_turns(state: State) -> bool:
     """Return whether the queue order makes agents take turns."""
-    return state.rules.contested_shares and state.queue.uses_shares()
+    return state.rules.agent_turns and state.queue.uses_shares()
 
 
 def rounded_total(state: State, kind: int) -> int:
@@ -49,12 +49,12 @@ def compute_turn(state: State, agent: WaitingAgent) -> AgentTurn:
 def rotates_all(state: State) -> bool:
     """Return whether the agents that wait alone for their types take turns too."""
     turns = state.queue.turns
-    return len(turns.waiting) > len(turns.by_type) and state.rules.contended_order
+    return len(turns.waiting) > len(turns.by_type) and state.rules.newcomers_take_turns
 
 
 def newcomer_service(state: State) -> int:
     """Return the earliest last service that an agent can have if it begins to wait now."""
-    return max(state.token - 1, 0) if state.rules.contended_order else 0
+    return max(state.token - 1, 0) if state.rules.newcomers_take_turns else 0
 
 
 def turn_in_type(state: State, agent: WaitingAgent) -> AgentTurn:

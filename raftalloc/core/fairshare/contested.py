@@ -47,7 +47,9 @@ def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
     quotas = state.quotas
     if not (state.pools.by_tenant or quotas.lending.active or state.reservations.by_id):
         return counted
-    exempt = (_exempt_usage if state.rules.contended_order else rules5.exempt_usage)(state, row)
+    exempt = (_exempt_usage if state.rules.idle_reservations_exempt else rules5.exempt_usage)(
+        state, row
+    )
     if row >= 0 and state.pools.by_tenant:
         exempt = np.maximum(pool_usage(state, row), exempt)
     left = {kind: amount - unit * exempt.item(kind) for kind, amount in counted.items()}
@@ -187,7 +189,7 @@ def _sole_holders(state: State, kind: int, total: int) -> tuple[int, ...]:
     known = state.caches.shares.chain_positions
     if chain not in known:
         # Take the deepest quota. Older rules compare lengths, by which a group ties with its child.
-        depth = _depth if state.rules.contended_order else len
+        depth = _depth if state.rules.nested_sole_users else len
         known[chain] = max((_positions(state, row) for row in chain), key=depth)
     return _without_shared_group(state, known[chain], kind)
 

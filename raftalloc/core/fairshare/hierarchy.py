@@ -1,7 +1,7 @@
 """The shape and usage of the quota tree, as used for fair-share ordering.
 
 `root` does not compete, and `default` is transparent: its children compete directly with the
-top-level quotas. With the rule `contested_shares`, a nominal quota of its own makes it an ordinary group.
+top-level quotas. With the rule `nominal_first`, a nominal quota of its own makes it an ordinary group.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ROOT_ROW, DEFAULT_ROW = 0, 1
 def top_rows(state: State) -> tuple[int, ...]:
     """Return the quotas that do not compete: `root`, and usually `default`."""
     lending = state.quotas.lending
-    is_configured = DEFAULT_ROW in lending.configured_rows and state.rules.contested_shares
+    is_configured = DEFAULT_ROW in lending.configured_rows and state.rules.nominal_first
     if is_configured and lending.nominal[DEFAULT_ROW].max() > 0:
         return (ROOT_ROW,)
     return ROOT_ROW, DEFAULT_ROW

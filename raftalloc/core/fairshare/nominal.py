@@ -20,7 +20,6 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare.agents import takes_turns
 from raftalloc.core.fairshare.hierarchy import DEFAULT_ROW, top_rows
 from raftalloc.core.fairshare.nominal_fit import FULL, Requests, nominal_amounts
 from raftalloc.core.fairshare.rules5 import DominantKinds
@@ -37,14 +36,14 @@ _CACHED_MAX = 4
 
 def ranks_by_nominal(state: State) -> bool:
     """Return whether nominal quotas may affect the queue order."""
-    return state.quotas.lending.active and takes_turns(state)
+    return state.quotas.lending.active and state.rules.nominal_first and state.queue.uses_shares()
 
 
 def follows_free_capacity(state: State) -> bool:
     """Return whether any quota's usage may change a rank, by changing which kind is short."""
     return (
         ranks_by_nominal(state)
-        and state.rules.contended_order
+        and state.rules.nominal_on_short_kinds
         and len(state.queue.buckets.requested) > 1
     )
 
@@ -120,7 +119,7 @@ def _quota_rows(state: State, slots: Column) -> Column:
 
 
 def _rank(state: State, requests: Requests, *, needs_room: bool) -> Column:
-    judge = (ShortKinds if state.rules.contended_order else DominantKinds)(state, requests)
+    judge = (ShortKinds if state.rules.nominal_on_short_kinds else DominantKinds)(state, requests)
     levels = list(_climb(state, requests.rows))
     smallest = _smallest_needs(state, requests, levels)
     ranks = np.full(len(requests.rows), BORROWS, np.int64)
@@ -156,7 +155,7 @@ def _climb(state: State, rows: Column) -> Iterator[tuple[Column, Column]]:
     parents = np.array(state.quotas.parents)
     competes = np.ones(len(parents), np.bool_)
     competes[list(top_rows(state))] = False
-    if state.rules.contended_order and not competes[DEFAULT_ROW]:
+    if state.rules.nominal_above_default and not competes[DEFAULT_ROW]:
         # Step over `default`, which may have been moved below a quota with a nominal.
         parents[parents == DEFAULT_ROW] = parents[DEFAULT_ROW]
         rows = np.where(rows == DEFAULT_ROW, parents[DEFAULT_ROW], rows)

@@ -1,4 +1,4 @@
-"""Nominal quotas without the rule `contended_order`, which replaces this with `short_kinds`."""
+"""Nominal quotas and shares without the rules `nominal_on_short_kinds` and `idle_reservations_exempt`."""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
         is_open = is_open & ~fleet.is_throttled
     tiers = np.where(is_open, np.uint8(0), np.uint8(CLOSED))
     # Elastic nodes are those that the autoscaler added. Avoiding them lets their pools shrink.
-    prefers_fixed = state.rules.adaptive_scaling and fleet.is_elastic.any()
+    prefers_fixed = state.rules.fixed_nodes_first and fleet.is_elastic.any()
     spares_gpus = avoids_gpu_nodes(state, demand)
     is_dedicated_first = prefers_dedicated(state, demand)
     if not (prefers_fixed or spares_gpus or is_dedicated_first or fleet.has_taints(soft=True)):

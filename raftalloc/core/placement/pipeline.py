@@ -2,7 +2,7 @@
 
 1. `filters` keeps the nodes on which the member fits now.
 2. `choose_node` prefers the fewest violations of soft rules, then the requester's dedicated pools, then
-   nodes without GPUs (see `avoids_gpu_nodes`), then (with the rule `adaptive_scaling`) fixed nodes over
+   nodes without GPUs (see `avoids_gpu_nodes`), then (with the rule `fixed_nodes_first`) fixed nodes over
    those that the autoscaler added, and then the lowest cost from `scorers`.
 3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
    dropped and step 2 repeats.
@@ -131,7 +131,7 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
     if avoids_gpu_nodes(state, demand) and not (has_gpus := gpu_nodes(state)[rows]).all():
         rows = rows[~has_gpus]
     # `managed` holds the nodes that the autoscaler has ordered.
-    if state.pools.managed and state.rules.adaptive_scaling:
+    if state.pools.managed and state.rules.fixed_nodes_first:
         is_elastic = state.fleet.is_elastic[rows]
         if not is_elastic.all():  # Prefer fixed nodes, so that elastic pools can shrink.
             rows = rows[~is_elastic]

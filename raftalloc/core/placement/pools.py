@@ -250,7 +250,7 @@ def awaits_new_domain(state: State, demand: Demand, key: str) -> bool:
     That is so if no registered node has its template's value for `key`, as with the first node in a
     zone. The node must suit the demand, and its pool must not be backing off after a failed order.
     """
-    if not (state.rules.adaptive_scaling and state.pools.ordering and key):
+    if not (state.rules.spread_scaling and state.pools.ordering and key):
         return False
     templates = node_templates(state)
     fleet = state.fleet

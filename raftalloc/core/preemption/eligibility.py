@@ -183,7 +183,7 @@ def is_under_hourly_cap(state: State) -> Mask:
 
 def may_exceed_hourly_cap(state: State, queued: Queued) -> bool:
     """Return whether the hourly cap only guides a request's choice of victims."""
-    return queued.priority == CRITICAL and state.rules.prompted_searches
+    return queued.priority == CRITICAL and state.rules.uncapped_critical
 
 
 def hourly_cap_allows(state: State, queued: Queued) -> Mask:

@@ -1,4 +1,4 @@
-"""Let work finish a duration that a burst made possible (the rule `announced_ends`).
+"""Let work finish a duration that a burst made possible (the rule `honoured_bursts`).
 
 Adding up a quota's allocations in the order of their grants shows which of them burst: those that take
 the sum above a limit. Their durations are *honoured*. So are the durations of equal and higher priorities,

@@ -273,7 +273,7 @@ def _substitutes_for_overdue(state: State, plan: Plan, candidates: Column) -> Co
 
     Such work is young, so it looks cheapest. But capacity stood idle to start it, and would again.
     """
-    runs = state.queue.overdue_use.runs if state.rules.open_ended_plans else ()
+    runs = state.queue.overdue_use.runs if state.rules.overdue_victims_last else ()
     # A gang is listed by its first member, without which it can only shrink.
     overdue = [state.allocations.row(first_id) for first_id in runs]
     if not any(row in plan.victims for row in overdue):

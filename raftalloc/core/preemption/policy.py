@@ -254,7 +254,7 @@ class VictimPolicy:
 
     def _could_be_reclaimed_by(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
         """Return whether `fair` reclaim would let a requeued victim take from the request's side."""
-        if not (self._is_fair and self._state.rules.prompted_searches):
+        if not (self._is_fair and self._state.rules.reclaim_before_subpriority):
             return False
         if self._state.allocations.get(victim, "priority") < self._priority:
             return False
@@ -318,7 +318,7 @@ class VictimPolicy:
     @cached_property
     def _is_preemptor_requeued(self) -> bool:
         """Whether the request is a victim of work that now waits as a victim itself."""
-        if self._preemptor_id <= 0 or not self._state.rules.prompted_searches:
+        if self._preemptor_id <= 0 or not self._state.rules.acyclic_reclaim:
             return False
         queue = self._state.queue
         fields = queue.columns.fields()

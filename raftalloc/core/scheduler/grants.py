@@ -102,7 +102,7 @@ def build_grant(
     if queued.gang and state.rules.gang_identity:
         work.spend(100)  # A gang's members are granted without a placement in between.
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
-    if queued.reservation_id and queued.duration_ms and state.rules.flexible_bookings:
+    if queued.reservation_id and queued.duration_ms and state.rules.bookings_change_in_place:
         saved = replace(saved, end_ms=end_time_ms(state, queued))
     if isinstance(queued, Fallback):
         saved = replace(saved, end_ms=queued.own_end_ms, window_id=queued.window_id)

@@ -50,7 +50,7 @@ def has_finished_in_time(state: State, row: int) -> bool:
     get = state.allocations.get
     ends_ms = get(row, "ends_ms")
     has_ended = 0 < ends_ms <= min(get(row, "preempt_ms"), state.now_ms)
-    if not (has_ended and state.rules.announced_ends):
+    if not (has_ended and state.rules.finished_victims):
         return False
     is_draw = get(row, "reservation_id") or get(row, "preemptor") == FOR_CLOSED_WINDOW
     if not (is_draw or get(row, "end_imposed")):

@@ -162,7 +162,7 @@ class FundedCalls:
             least = ()
         self.rejection = None
         self.blocked = None
-        self.may_queue = state.rules.queued_calls and command.wait and bool(need)
+        self.may_queue = state.rules.budget_queue and command.wait and bool(need)
         if not (state.rules.billed_calls and self.want):
             return  # Nothing will be billed or granted, so the fields below are never read.
         extra = subtract_costs(self.want, need)

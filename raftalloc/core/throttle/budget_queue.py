@@ -1,4 +1,4 @@
-"""Order the calls that wait for other calls' budget holds, under the rule `queued_calls`.
+"""Order the calls that wait for other calls' budget holds, under the rule `budget_queue`.
 
 A call waits in the queue of the narrowest budget that has no room for it, so it delays no one outside
 that budget. It passes no waiter of a higher rank, and it leaves room for earlier waiters of its own.

@@ -133,7 +133,7 @@ def _cut_rate(report: Report, circuit: Circuit, until_ms: int) -> Iterator[Healt
     """Apply AIMD to a paused circuit, if that is a whole account or all its calls to one model."""
     rules = report.member.state.rules
     callers = circuit._replace(model="")
-    if rules.queued_calls:
+    if rules.observed_pace:
         if callers == report.member.account and not _is_refused_alone(report, circuit):
             yield from health.cut_observed_rate(
                 report.provider, circuit, report.member.own, until_ms, report.now_ms

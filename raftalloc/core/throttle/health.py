@@ -197,7 +197,7 @@ def pause_ms(feedback: Feedback) -> int:
 def cut_rate(
     provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
 ) -> Iterator[HealthEvent]:
-    """Lower only configured rates, as before the rule `queued_calls`."""
+    """Lower only configured rates, as before the rule `observed_pace`."""
     spec = provider.spec()
     adapts = spec.rates and not spec.adaptive.disabled
     if adapts and now_ms >= provider.health_of(circuit).episode_until_ms:

@@ -1,4 +1,4 @@
-"""Observe the rate of calls, and derive a *pace* from it after a 429, under the rule `queued_calls`.
+"""Observe the rate of calls, and derive a *pace* from it after a 429, under the rule `observed_pace`.
 
 Cutting a configured rate does nothing if that is far above the provider's, or if there is none. So a
 cut also sets a circuit's `base_rate`, and the same percentage applies to that. The result is the pace,

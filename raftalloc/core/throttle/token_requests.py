@@ -320,7 +320,7 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         workflow=permit.workflow,
         model=permit.model,
         metered=permit.metered,
-        rate_limited=command.feedback.rate_limited if state.rules.queued_calls else 0,
+        rate_limited=command.feedback.rate_limited if state.rules.observed_pace else 0,
     )
     yield from billing.settle_permit(state, command)
     return Outcome(DONE, count=1)
@@ -388,7 +388,7 @@ def _renew(
         metered=state.rules.billed_calls,
         prepaid=min_costs(_without_requests(command.prepaid), held),
         running=min(previous.running, command.running) if previous else 0,
-        rate_limited=command.feedback.rate_limited if state.rules.queued_calls else 0,
+        rate_limited=command.feedback.rate_limited if state.rules.observed_pace else 0,
     )
 
 

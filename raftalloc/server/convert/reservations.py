@@ -20,7 +20,6 @@ from raftalloc.core.decide.reservations.templates import to_command
 from raftalloc.core.model import commands
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.quotas.calendars import DAY_MS
-from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.model.scheduling.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_END,
@@ -56,7 +55,7 @@ def match_quota(
     """Convert a reservation, and choose its quota among those to which the caller is confined."""
     parsed = parse_reserve(request)
     command = match_agent_type(state, parsed, request.agent_type, within)
-    follows_match = within or state.rules_version >= RULES_6
+    follows_match = within or state.rules.generated_agent_ids
     if follows_match and command.shared_with and not request.shared_with:
         return replace(command, shared_with=(command.agent_type,))
     return command

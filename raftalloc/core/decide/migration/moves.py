@@ -212,9 +212,9 @@ def check_allocation(state: State, row: int) -> Rejection | None:
     if reservation_id and not is_left_behind(state, row):
         numbers = (("reservation_id", reservation_id),)
         return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id, numbers)
-    # The victim of an exceeded quota has a deadline but no preemptor. With the rule `minimal_victims`
+    # The victim of an exceeded quota has a deadline but no preemptor. With the rule `single_notices`
     # it is rejected like any other victim; without it, it may migrate.
-    is_victim = allocations.get(row, "preempt_ms" if state.rules.minimal_victims else "preemptor")
+    is_victim = allocations.get(row, "preempt_ms" if state.rules.single_notices else "preemptor")
     # A drain's victim may still move, which is all that the drain needs.
     if is_victim and allocations.get(row, "preemptor") != FOR_NODE:
         return Rejection(rejections.NOT_MIGRATABLE, "preempt_ms", allocation_id)

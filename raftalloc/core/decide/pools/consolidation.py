@@ -5,7 +5,7 @@
   nodes or to other busy nodes of the pool. A node's allocations move together or not at all, since
   moving only some would disturb work and free no node.
 
-Nothing moves without the rule `adaptive_scaling`, or if the pool is at its minimum size.
+Nothing moves without the rule `pool_consolidation`, or if the pool is at its minimum size.
 
 A pool's `startup_ms` is the time allowed for a new node to arrive, and its `cooldown_ms` is how long a
 node stays idle before it is retired. The cooldown also serves here as the measure of "new" and "soon",
@@ -46,7 +46,7 @@ TURN_MS: Final = 60_000
 
 def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[ReservationMoved | Migrate]:
     """Yield the moves that are due. Apply each before asking for the next."""
-    if not state.rules.adaptive_scaling or size.ready <= pool.min_nodes:
+    if not state.rules.pool_consolidation or size.ready <= pool.min_nodes:
         return
     fleet = state.fleet
     ready = [row for row in pool_nodes(state, pool.name) if fleet.is_ready[row]]

@@ -6,13 +6,13 @@ Deletion works the other way around: a node stays `REMOVING` until its removal i
 
 The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that
 fails or times out goes straight to `REMOVING`. An `IDLE` node can be retired once the pool's cooldown
-has passed. With the rule `adaptive_scaling`, that includes drained nodes.
+has passed. With the rule `node_replacement`, that includes drained nodes.
 
 A lost node is never retired at once. It has two routes to `REMOVING` with the reason `LOST`:
 
     allocations   decided by        retired
     none          _removal_reason   after it has become `IDLE` and its cooldown has passed
-    some          _is_dead          after time for a restart, if none has a lease (`adaptive_scaling` only)
+    some          _is_dead          after time for a restart, if none has a lease (`node_replacement` only)
 
 `scheduler.pools.sizes` computes a pool's `PoolSize`, whose counts are:
 
@@ -164,7 +164,7 @@ def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
     """Return whether a lost node has had time to restart, and nothing else would end its work."""
     fleet = state.fleet
     allocations = state.allocations
-    if not (state.rules.adaptive_scaling and row in fleet.lost_ms and fleet.allocations[row]):
+    if not (state.rules.node_replacement and row in fleet.lost_ms and fleet.allocations[row]):
         return False
     # Allow the longest of the delays in which the machine could plausibly come back.
     wait_ms = max(pool.cooldown_ms, pool.startup_ms, state.queue.settings.lost_timeout_ms)
@@ -182,7 +182,7 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
     fleet = state.fleet
     if fleet.is_lost(row) and not fleet.returns_ms(row):  # Maintenance may restart it.
         return LOST
-    if fleet.states[row] == DRAINING and state.rules.adaptive_scaling:
+    if fleet.states[row] == DRAINING and state.rules.node_replacement:
         return DRAINED
     # An operator has cordoned or drained it, or a waiting gang needs the idle nodes.
     if not fleet.is_ready[row] or size.keeps_idle:
@@ -205,7 +205,7 @@ def _needs_replacing(state: State, pool: PoolSet, size: PoolSize, row: int) -> b
     if not size.needed or size.ordered:
         return False
     required = pool
-    if state.rules.adaptive_scaling:
+    if state.rules.node_replacement:
         # The node need only be as large as the waiting work, not as the whole template.
         required = replace(pool, capacity=size.largest_load)
     return not matches_template(state, required, row)

@@ -1,4 +1,4 @@
-"""Give notice to the draws of a reservation that is cancelled or shortened (the rule `announced_ends`).
+"""Give notice to the draws of a reservation that is cancelled or shortened (the rule `early_close_notices`).
 
 A cancelled reservation ends at once, and frees what is undrawn. The draws that cannot continue are detached
 for a grace period. They stay charged to the reservation's quota and end within its window, so they exceed no

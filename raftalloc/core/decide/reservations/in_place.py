@@ -1,4 +1,4 @@
-"""Change the size or the end of a booked reservation in place, with the rule `flexible_bookings`.
+"""Change the size or the end of a booked reservation in place, with the rule `bookings_change_in_place`.
 
 It keeps its ID, its start, its suppliers and its draws. Only what it adds must be free, so a change that
 only shrinks it always fits:
@@ -65,7 +65,7 @@ def in_use_rejection(state: State, name: str, group: list[Reservation]) -> Rejec
 
 def applies(state: State, old: Reserve, new: Reserve, group: list[Reservation]) -> bool:
     """Return whether two definitions of a booked single window differ only in size and end."""
-    if not (state.rules.flexible_bookings and group) or old.cron or old.trigger:
+    if not (state.rules.bookings_change_in_place and group) or old.cron or old.trigger:
         return False
     if not all(all(reservation.event.suppliers) for reservation in group):
         return False

@@ -168,9 +168,9 @@ def book(
     yield from plan.moves
     yield from ensure_quota(state, command.agent_type)
     first_id = state.next_id
-    # An empty demand books whole nodes. With the rule `adaptive_scaling`, those of an elastic pool
+    # An empty demand books whole nodes. With the rule `elastic_whole_nodes`, those of an elastic pool
     # are marked, so that the booking can shrink to the size that the machine really has.
-    is_elastic = state.rules.adaptive_scaling and command.pool in node_templates(state).indexes
+    is_elastic = state.rules.elastic_whole_nodes and command.pool in node_templates(state).indexes
     for reservation_id, (resources, placement) in enumerate(plan.slots, first_id):
         node_id, suppliers, devices = placement_ids(state, resources, placement)
         yield ReservationMade(
@@ -333,7 +333,7 @@ def cancel_reservation(
     if owner.principal != origin.principal:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
     for group in groups:
-        if state.rules.announced_ends:
+        if state.rules.early_close_notices:
             yield from early_close.release_draws(state, group, operator or origin.principal)
         else:
             yield from _end_fallbacks(state, group)

@@ -1,4 +1,4 @@
-"""Make room for a new reservation by moving unopened ones, with the rule `flexible_bookings`.
+"""Make room for a new reservation by moving unopened ones, with the rule `bookings_move_aside`.
 
 The new one is planned as if the movable ones in its window were cancelled. Those on its suppliers are then
 put back, or else placed elsewhere in their own windows. If one fits nowhere, it counts as fixed and the
@@ -52,7 +52,7 @@ def plan_earliest(state: State, planner: Planner, from_ms: int) -> Plan | Reject
 
 
 def _plan_with_moves(state: State, planner: Planner, start_ms: int, end_ms: int) -> Plan | None:
-    if not state.rules.flexible_bookings:
+    if not state.rules.bookings_move_aside:
         return None
     movable = [
         reservation

@@ -211,7 +211,7 @@ class IntervalCapacity:
         for planned in self._ahead:
             if planned.is_active(time_ms):
                 subtract_plan(state, planned, free, device_free)
-        if starts_claim and state.rules.open_ended_plans:
+        if starts_claim and state.rules.uncertain_victims:
             # A victim may be spared, so other plans must also fit if the victims keep running.
             certain, certain_devices = self._project_without_plans(time_ms, victims=False)
             np.minimum(free, certain, out=free)

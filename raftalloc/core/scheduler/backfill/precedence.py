@@ -31,10 +31,10 @@ SHORT_RUNS_PER_INTERVAL = 12
 def short_run_ms(state: State) -> int:
     """Return the longest duration that backfills into a hold, and so may delay its request.
 
-    It is 0, so that nothing does, without backfill or without the rule `bounded_holds`.
+    It is 0, so that nothing does, without backfill or without the rule `short_work_in_holds`.
     """
     settings = state.queue.settings
-    if not state.rules.bounded_holds or settings.backfill == NO_BACKFILL:
+    if not state.rules.short_work_in_holds or settings.backfill == NO_BACKFILL:
         return 0
     return min(settings.ageing_ms // SHORT_RUNS_PER_INTERVAL, SHORT_RUN_MS_MAX)
 
@@ -80,7 +80,8 @@ def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(preemptor, victim):
         # A higher subpriority does not preempt if fair reclaim could undo it.
         return not (
-            state.rules.prompted_searches and _could_reclaim_fairly(state, victim, preemptor)
+            state.rules.reclaim_before_subpriority
+            and _could_reclaim_fairly(state, victim, preemptor)
         )
     return _could_reclaim_fairly(state, preemptor, victim)
 

@@ -1,4 +1,4 @@
-"""Keep a plan from idling a provider that its request is not short of (the rule `open_ended_plans`).
+"""Keep a plan from idling a provider that its request is not short of (the rule `spare_kinds`).
 
 Work without a duration counts as endless, so a plan for a GPU tomorrow would keep its API quota from today.
 Instead, the provider kinds that are not yet the obstacle are *spare*, and the plan tightens in two steps:
@@ -33,7 +33,7 @@ from raftalloc.core.state.root import State
 
 def mark_spare_kinds(state: State, event: Promised) -> Promised:
     """Add its spare kinds to a new plan."""
-    if not state.rules.open_ended_plans or state.queue.settings.backfill == NO_BACKFILL:
+    if not state.rules.spare_kinds or state.queue.settings.backfill == NO_BACKFILL:
         return event
     kinds = [kind for kind, _ in event.total() if state.kinds.scope(kind) != NODE]
     if not kinds:

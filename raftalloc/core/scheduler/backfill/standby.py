@@ -1,4 +1,4 @@
-"""Widen an overdue hold whose nodes are refilled by work that may pass it (the rule `open_ended_plans`).
+"""Widen an overdue hold whose nodes are refilled by work that may pass it (the rule `standby_nodes`).
 
 In a full fleet, a hold has the only free capacity. It attracts every request that could evict its owner, so its
 node never empties, while the backlog behind the owner takes all that the other nodes free.
@@ -54,7 +54,7 @@ def _holds_with_room(state: State) -> Iterator[PlannedStart]:
     """Yield the overdue holds on nodes that may get another standby node, oldest first."""
     settings = state.queue.settings
     has_evictors = settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM
-    if not (state.rules.open_ended_plans and has_evictors):
+    if not (state.rules.standby_nodes and has_evictors):
         return
     for request_id, plan in work.counted(sorted(state.planned_starts.by_id.items()), 1):
         event = plan.event

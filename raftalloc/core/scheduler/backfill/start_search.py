@@ -537,7 +537,7 @@ class _Search:
         yield from range(first, min(first + SCAN_MAX, last + 1))
         index = first + SCAN_MAX - 1
         step = 1
-        while self._state.rules.planned_quota and index < last:
+        while self._state.rules.distant_starts and index < last:
             index = min(index + step, last)
             step = 2 * step
             yield index
@@ -551,7 +551,7 @@ class _Search:
             is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
             capacity.free[np.array(rows)[is_unchanged]] = 0
         # With this rule, topology rules count only the allocations that remain at `at_ms`.
-        if state.rules.planned_quota:
+        if state.rules.planned_topology:
             for rule in repelling_rules(demand.spec):
                 capacity.label_counts[rule.label] = self._capacity.label_counts(
                     rule.label, demand.tenant, at_ms

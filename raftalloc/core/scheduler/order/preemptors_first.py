@@ -47,7 +47,9 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
     if settings.preemption == NO_PREEMPTION and settings.reclaim == NO_RECLAIM:
         return False
     # The grace period is no protection, since an agent may stop as soon as it is notified.
-    protected_ms = settings.min_run_ms + (0 if state.rules.prompted_searches else settings.grace_ms)
+    protected_ms = settings.min_run_ms + (
+        0 if state.rules.short_victims_yield else settings.grace_ms
+    )
     if 0 < queued.duration_ms <= protected_ms:
         return False  # It ends before it could be preempted.
     if queued.request_id in state.planned_starts.claims:
@@ -112,7 +114,7 @@ def _as_granted(state: State, queued: Queued) -> Queued:
     """Return the option that a request would get now, since its amounts decide who may reclaim."""
     has_options = queued.terms.has_open_share or queued.terms.alternatives
     reclaims = state.queue.settings.reclaim != NO_RECLAIM
-    if not (has_options and reclaims and state.rules.prompted_searches):
+    if not (has_options and reclaims and state.rules.rivals_as_granted):
         return queued
     result = try_start(state, queued, compile_pending(state, queued))
     return queued if isinstance(result, Blocked) else as_placed(queued, result[0])

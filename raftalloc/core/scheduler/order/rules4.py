@@ -1,4 +1,4 @@
-"""Find the claims behind a bucket's blocked head without the rule `contested_shares`."""
+"""Find the claims behind a bucket's blocked head without the rule `agent_turns`."""
 
 from __future__ import annotations
 

@@ -43,9 +43,9 @@ from raftalloc.core.state.root import State
 def balancing_rule(state: State, spec: PlacementSpec) -> Spread | None:
     """Return the first hard rule that spreads a request's own members over an attribute.
 
-    Return None for a gang with a layout, and without the rule `adaptive_scaling`.
+    Return None for a gang with a layout, and without the rule `spread_scaling`.
     """
-    rules = spec.spread if state.rules.adaptive_scaling and not spec.gang_layout else ()
+    rules = spec.spread if state.rules.spread_scaling and not spec.gang_layout else ()
     # An empty key spreads over single nodes. A rule counts the members only if they have its label.
     own = (rule for rule in rules if rule.key and not rule.soft and rule.label in spec.labels)
     return next(own, None)

@@ -58,7 +58,7 @@ def planned_ends(state: State, option: Queued, start_ms: int) -> Iterator[int]:
     if not cutoff_ms:
         return
     # A provider's window rules out an endless run on every node. Still prefer one that is free until then.
-    if state.rules.open_ended_plans and (
+    if state.rules.provider_window_ends and (
         window_ms := _provider_window_ms(state, option, cutoff_ms)
     ):
         yield window_ms

@@ -27,7 +27,7 @@ class NodeFilters:
     Attributes:
         numbers: Each filter's row in the arrays.
         tiers: (filters, rows) a node's tier, from 0, or `CLOSED`. Fewer untolerated soft taints rank
-            first. With the rule `adaptive_scaling`, fixed nodes then precede elastic ones.
+            first. With the rule `fixed_nodes_first`, fixed nodes then precede elastic ones.
         tier_counts: (filters,) the number of tiers other than `CLOSED`.
         excluded: (filters, rows) bit masks. For a node, bit i means that GPU i is not of a requested
             model. For a provider, it means that the provider may not supply kind column i.

@@ -87,7 +87,7 @@ class PlansAhead:
         return self._with_slack(self._backlog.closed_until_ms)
 
     def _with_slack(self, end_ms: int) -> int:
-        if end_ms and self._state.rules.open_ended_plans:
+        if end_ms and self._state.rules.late_start_slack:
             return min(end_ms + LATE_START_MS, FOREVER_MS)
         return end_ms
 

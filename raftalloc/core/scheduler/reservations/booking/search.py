@@ -130,7 +130,7 @@ class Planner:
         self._node_count = command.nodes
         if command.nodes == ALL_NODES:
             # With this rule, "all nodes" includes the cordoned ones.
-            if state.rules.booking_precedence:
+            if state.rules.cordoned_bookings:
                 self._eligible = self._eligible | cordoned_nodes(state, demand)
             # At least 1, so that a fleet without suitable nodes gives a rejection, not an empty plan.
             self._node_count = max(self._count_suited(self._eligible), 1)
@@ -493,7 +493,7 @@ class Planner:
         is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
         rows = np.flatnonzero(is_free & self._eligible)
         # Reserving an elastic node would keep the autoscaler from removing it.
-        is_avoided = fleet.is_elastic[rows] & state.rules.adaptive_scaling
+        is_avoided = fleet.is_elastic[rows] & state.rules.fixed_nodes_first
         is_shared = shared_rows(state)[rows] & prefers_dedicated(state, self._demand)
         # The last key sorts first. The score of an entirely free node is a measure of its size.
         order = np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided, is_shared))

@@ -8,7 +8,7 @@ the suppliers of the latest booked one.
     later starts in `schedule`    known: expected in exactly their windows
     after the end of `schedule`   unknown: the series may run at any time
 
-This needs the rule `booking_precedence`. Without it, only booked occurrences count.
+This needs the rule `later_occurrences`. Without it, only booked occurrences count.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class LaterOccurrences:
     def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
         self._state = state
         self._command = command
-        templates = state.templates.by_id if state.rules.booking_precedence else {}
+        templates = state.templates.by_id if state.rules.later_occurrences else {}
         own_rank = -command.priority, owner_id
         # `through_ms` is 0 for a template with no occurrence in range yet, which has none to copy.
         self._series = [

@@ -1,6 +1,6 @@
 """Split a draw into the kinds that its reservation supplies and the *unreserved* rest.
 
-With the rule `flexible_draws`, unreserved kinds come from the fleet, under the reservation's quota. For
+With the rule `unreserved_kinds`, unreserved kinds come from the fleet, under the reservation's quota. For
 example, a request for a GPU and 4 CPUs draws the GPU from a reservation of GPUs, and takes the CPUs from
 the same node's free capacity. Without the rule, every kind must be reserved.
 """
@@ -63,12 +63,12 @@ def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queue
     """Return the requests for the reserved kinds and for the rest.
 
     The request stays whole, and the rest is None, unless it has kinds of both sorts and the rule
-    `flexible_draws` is on.
+    `unreserved_kinds` is on.
     """
     kinds = dict(reserved)
     reserved_part = tuple(pair for pair in queued.demand if pair[0] in kinds)
     rest = tuple(pair for pair in queued.demand if pair[0] not in kinds)
-    if not (state.rules.flexible_draws and reserved_part and rest):
+    if not (state.rules.unreserved_kinds and reserved_part and rest):
         return queued, None
     return replace(queued, demand=reserved_part), replace(queued, demand=rest)
 
