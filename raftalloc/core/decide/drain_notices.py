@@ -26,7 +26,7 @@ from raftalloc.core.state.root import State
 
 def notice_times(state: State) -> list[int]:
     """Return the future times at which notices are due."""
-    times = (at_ms - state.queue.settings.grace_ms for at_ms in state.eviction_deadlines())
+    times = (state.grace_start_ms(at_ms) for at_ms in state.eviction_deadlines())
     return [at_ms for at_ms in times if at_ms > state.now_ms]
 
 
@@ -70,7 +70,7 @@ def _victim_deadlines(state: State) -> dict[int, int]:
 def _near_deadlines(state: State) -> Iterator[tuple[int, list[int]]]:
     """Yield each deadline within a grace period, with the IDs of the allocations that must leave."""
     fleet = state.fleet
-    horizon_ms = state.now_ms + state.queue.settings.grace_ms
+    horizon_ms = state.grace_end_ms
     for row in work.counted(fleet.timed_drains, 1):
         if fleet.deadlines_ms[row] <= horizon_ms:
             yield fleet.deadlines_ms[row], state.allocations.ids_on_supplier(row)

@@ -43,7 +43,7 @@ def _give_notice(state: State, rows: list[int]) -> Iterator[Event]:
     for row in work.counted(rows, 1):
         if not get(row, "preempt_ms"):
             yield build_preempting_event(state, row, FOR_NODE, state.now_ms)
-    grace_end_ms = state.now_ms + state.queue.settings.grace_ms
+    grace_end_ms = state.grace_end_ms
     for row in work.counted(stranded, 1):
         if not get(row, "preempt_ms"):
             yield build_preempting_event(state, row, FOR_GANG, grace_end_ms)

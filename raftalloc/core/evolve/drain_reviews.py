@@ -29,9 +29,8 @@ CAUSES: Final = dict.fromkeys(
 
 def on_entry(state: State, previous_ms: int) -> None:
     """Request a review if the grace period before a deadline has just begun."""
-    grace_ms = state.queue.settings.grace_ms
     state.freed.needs_drain_review = any(
-        previous_ms < deadline_ms - grace_ms <= state.now_ms
+        previous_ms < state.grace_start_ms(deadline_ms) <= state.now_ms
         for deadline_ms in state.eviction_deadlines()
     )
 

@@ -84,7 +84,7 @@ def on_sought(state: State, event: events.Sought) -> None:
 
 def before_overrun(state: State, row: int, event: QuotaOverrun) -> None:
     """Make a quota's search dormant if it has no next check, or a later one than usual."""
-    usual_ms = state.now_ms + state.queue.settings.grace_ms + SEARCH_INTERVAL_MS
+    usual_ms = state.grace_end_ms + SEARCH_INTERVAL_MS
     state.dormant_searches.overruns.pop(row, None)
     awaits_change = event.deadline_ms == state.now_ms or event.deadline_ms > usual_ms
     if awaits_change and row in state.quotas.overruns and state.rules.prompted_searches:

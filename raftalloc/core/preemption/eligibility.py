@@ -72,6 +72,19 @@ def is_running(state: State) -> Mask:
     return running
 
 
+def preemptible_from_ms(state: State, rows: Column | Mask | slice | list[int]) -> Column:
+    """Return when the minimum run time of each allocation ends.
+
+    Victim searches, their wake-ups and their explanations all read this, so they cannot disagree.
+    """
+    return column(state, "granted_ms")[rows] + state.queue.settings.min_run_ms
+
+
+def is_old_enough(state: State, rows: Column | slice | list[int] = slice(None)) -> Mask:
+    """Select, among `rows`, the allocations whose minimum run time is over."""
+    return preemptible_from_ms(state, rows) <= state.now_ms
+
+
 def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
     """Select the running allocations that are not protected, reserved, migrating or too young.
 
@@ -81,7 +94,7 @@ def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
     for name in _EXEMPTING_COLUMNS:
         mask &= column(state, name) == 0
     if not any_age:
-        mask &= column(state, "granted_ms") <= state.now_ms - state.queue.settings.min_run_ms
+        mask &= is_old_enough(state)
     return mask
 
 
@@ -97,17 +110,15 @@ def is_candidate(state: State, *, any_age: bool = False) -> Mask:
     `rules1` does not use this. `any_age` ignores the minimum run time.
     """
     mask = is_preemptible(state, any_age=any_age)
-    min_run_ms = 0 if any_age else state.queue.settings.min_run_ms
     get = state.allocations.get
     for replacement in work.counted(np.flatnonzero(column(state, "replaces")).tolist(), 5):
         original = state.allocations.row(get(replacement, "replaces"))
         halves = [original, replacement]
-        is_old_enough = get(original, "granted_ms") <= state.now_ms - min_run_ms
         is_exempt = any(
             get(row, "protected") or get(row, "reservation_id") or get(row, "preempt_ms")
             for row in halves
         )
-        mask[halves] = is_old_enough and not is_exempt
+        mask[halves] = not is_exempt and (any_age or is_old_enough(state, [original]).item())
     return mask
 
 
@@ -128,8 +139,7 @@ def is_request_candidate(state: State, *, any_age: bool = False) -> Mask:
         for name in ("preempt_ms", "protected", "replacement", "replaces"):
             is_allowed &= allocations.table.columns[name][rows] == 0
         if not any_age:
-            min_run_ms = state.queue.settings.min_run_ms
-            is_allowed &= column(state, "granted_ms")[rows] <= state.now_ms - min_run_ms
+            is_allowed &= is_old_enough(state, rows)
         owners, kinds, *_ = allocations.all_parts(rows[is_allowed])
         reserved = [state.kinds.column(kind) for kind in reservation.remaining]
         mask[owners[np.isin(kinds, reserved, invert=True)]] = True

@@ -49,17 +49,13 @@ def has_reservation_notice(state: State, row: int) -> bool:
     return preemptor > 0 and not is_other
 
 
-def _notice_horizon_ms(state: State) -> int:
-    return state.now_ms + state.queue.settings.grace_ms
-
-
 def _select_rows(state: State) -> Column:
     """Return the allocations to review, in the order in which they get what is spare."""
     rows = np.fromiter(state.allocations.imposed, np.int64)
     work.spend(20 + len(rows) // 20)
     ends = column(state, "ends_ms")[rows]
     from_ms, until_ms = state.reservations.changed_window or (0, 0)
-    is_affected = (ends <= _notice_horizon_ms(state)) | ((ends >= from_ms) & (ends <= until_ms))
+    is_affected = (ends <= state.grace_end_ms) | ((ends >= from_ms) & (ends <= until_ms))
     rows = in_victim_order(state, rows[is_affected])[::-1]
     # A migration's original precedes its replacement, which is younger and otherwise the same.
     protected_first: Column = rows[np.argsort(-column(state, "protected")[rows], kind="stable")]
@@ -110,12 +106,12 @@ def _ceiling_ms(state: State, row: int, limits: dict[int, Limit]) -> int:
 def _follow(state: State, row: int, limit: Limit) -> Iterator[Event]:
     """Give, move or withdraw an allocation's notice, and move its end."""
     get = state.allocations.get
-    is_due = limit.reservation_id and limit.until_ms <= _notice_horizon_ms(state)
+    is_due = limit.reservation_id and limit.until_ms <= state.grace_end_ms
     is_due = is_due and not 0 < get(row, "migrate_ms") <= limit.until_ms  # It will have moved.
     has_notice = has_reservation_notice(state, row)
     end_ms = limit.until_ms
     if is_due and not get(row, "preempt_ms"):
-        end_ms = end_ms if end_ms > state.now_ms else _notice_horizon_ms(state)
+        end_ms = end_ms if end_ms > state.now_ms else state.grace_end_ms
         yield build_preempting_event(state, row, limit.reservation_id, end_ms)
     elif is_due:
         end_ms = max(end_ms, get(row, "preempt_ms"))

@@ -51,7 +51,7 @@ def renew_notice(state: State, row: int) -> Iterator[Event]:
     """
     preemptor = state.allocations.get(row, "preemptor")
     # The lower bound keeps a short or zero grace period from renewing the notice continually.
-    deadline_ms = state.now_ms + max(state.queue.settings.grace_ms, SEARCH_INTERVAL_MS)
+    deadline_ms = max(state.grace_end_ms, state.now_ms + SEARCH_INTERVAL_MS)
     if preemptor in state.planned_starts.claims:
         claim = state.planned_starts.by_id[preemptor].event
         if claim.start_ms <= state.now_ms:

@@ -176,7 +176,7 @@ def _plan_option(
         other = state.queue.requests[planned_start.event.request_id].queued
         return is_ahead(planned_start) and not policy.outranks(other)
 
-    start_ms = state.now_ms + state.queue.settings.grace_ms
+    start_ms = state.grace_end_ms
     plans = []
     for end_ms in planned_ends(state, option, start_ms):
         target = Target(option, demand, start_ms, end_ms, respects=has_precedence)

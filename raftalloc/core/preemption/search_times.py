@@ -20,7 +20,12 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import HOUR_MS, Queued
 from raftalloc.core.model.scheduling.grades import preemptor_grade
-from raftalloc.core.preemption.eligibility import column, grades, is_under_hourly_cap
+from raftalloc.core.preemption.eligibility import (
+    column,
+    grades,
+    is_under_hourly_cap,
+    preemptible_from_ms,
+)
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
@@ -55,8 +60,7 @@ def ageing_review_ms(state: State) -> int:
 
 def protection_ends(state: State, allocations: Mask) -> Iterator[int]:
     """Yield when the minimum run time and the hourly limit next stop protecting one of the allocations."""
-    granted_ms = column(state, "granted_ms")[allocations]
-    yield from _first_after(granted_ms + state.queue.settings.min_run_ms, state.now_ms)
+    yield from _first_after(preemptible_from_ms(state, allocations), state.now_ms)
     if not is_under_hourly_cap(state)[allocations].all():
         yield _next_period_ms(state, HOUR_MS)
 

@@ -139,7 +139,7 @@ class DrainWaits:
     def _find_plan(self, request: Replacement, allowed_nodes: Mask | None) -> Plan | None:
         """Choose victims, unless the request may not preempt or their grace period would end too late."""
         state = self._state
-        is_too_late = state.now_ms + state.queue.settings.grace_ms >= self._until_ms
+        is_too_late = state.grace_end_ms >= self._until_ms
         # `modes` is empty if the preemption settings give this request no way to preempt.
         if is_too_late or request.terms.non_preempting or not modes(state, request):
             return None

@@ -142,7 +142,7 @@ def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) 
     # A notified allocation no longer counts as preemptible, but stays a victim.
     victims = [row for row in rows if row in notified or is_row_preemptible(state, row)]
     victims = _with_broken_gangs(state, victims, list(notified))
-    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    deadline_ms = state.grace_end_ms
     # The eviction's deadline, if it has one, cuts the grace period short.
     deadline_ms = min(deadline_ms, eviction.deadline_ms or deadline_ms)
     for row in victims:

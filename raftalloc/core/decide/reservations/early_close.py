@@ -28,7 +28,7 @@ from raftalloc.core.state.root import State
 def release_draws(state: State, group: list[Reservation], caller: str) -> Iterator[Event]:
     """Detach all draws of a reservation that is being cancelled, and notify those that must end."""
     get = state.allocations.get
-    grace_end_ms = min(state.now_ms + state.queue.settings.grace_ms, group[0].until_ms)
+    grace_end_ms = min(state.grace_end_ms, group[0].until_ms)
     yield from shared_draws.detach_continuing(state, group)
     for row in _dependent_rows(state, group):
         is_own = state.strings.text(get(row, "principal")) == caller
@@ -48,7 +48,7 @@ def give_notice(state: State, reservation: Reservation) -> Iterator[Event]:
     get = state.allocations.get
     end_ms = reservation.until_ms
     changed_index = state.redefined_index(reservation)
-    if not changed_index or state.now_ms < end_ms - state.queue.settings.grace_ms:
+    if not changed_index or state.now_ms < state.grace_start_ms(end_ms):
         return
     for row in _dependent_rows(state, [reservation]):
         is_cut = get(row, "ends_ms") == end_ms < own_end_ms(state, row)

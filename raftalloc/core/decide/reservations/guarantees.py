@@ -347,7 +347,7 @@ def _preempt(state: State, reservation: Reservation) -> Events:
         if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
             yield moved
             victims = for_reservation.select_victims(state, reservation)
-    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    deadline_ms = state.grace_end_ms
     # If the timer set for the notice is firing, the victims must be gone by the start. Victims found
     # by any later check get a full grace period.
     if reservation.check_ms == state.notice_ms(reservation) and state.now_ms < booking.start_ms:

@@ -185,7 +185,7 @@ def _clear_allocations(state: State, window: Reservation) -> Iterator[Event]:
     notice_ms = state.notice_ms(window)
     # A timer that fires a little late must not delay the window.
     is_on_time = state.now_ms < start_ms and window.check_ms == notice_ms
-    deadline_ms = max(start_ms, state.now_ms + (0 if is_on_time else state.queue.settings.grace_ms))
+    deadline_ms = max(start_ms, state.now_ms if is_on_time else state.grace_end_ms)
     row = state.fleet.row(_node_id(window))
     if not (window.event.in_place or row in state.fleet.drains):
         ids = _overstaying_ids(state, row, deadline_ms) + _imposed_ids(state, row, start_ms)
@@ -266,7 +266,7 @@ def end_window(state: State, window: Reservation, reason: str) -> Iterator[Event
     node_id = _node_id(window)
     supplier = state.fleet.row(node_id)
     if _migration_ms(state, window) <= state.now_ms and supplier not in state.fleet.drains:
-        last_deadline_ms = max(booked.start_ms, state.now_ms + state.queue.settings.grace_ms)
+        last_deadline_ms = max(booked.start_ms, state.grace_end_ms)
         for allocation_id in work.counted(allocations.ids_on_supplier(supplier), 3):
             row = allocations.row(allocation_id)
             if (

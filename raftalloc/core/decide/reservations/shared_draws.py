@@ -58,7 +58,7 @@ def give_notice(state: State, reservation: Reservation) -> Iterator[Event]:
     get = state.allocations.get
     end_ms = reservation.until_ms
     group = state.reservations.groups[reservation.group_id]
-    if not (end_ms - state.queue.settings.grace_ms <= state.now_ms and reservation is group.first):
+    if not (state.grace_start_ms(end_ms) <= state.now_ms and reservation is group.first):
         return
     rows = shared_rows(state, list(group.by_id.values()))
     outliving = [row for row in rows if get(row, "end_imposed") and get(row, "ends_ms") == end_ms]

@@ -38,7 +38,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pressure import accepting_nodes
-from raftalloc.core.preemption.eligibility import hourly_victim_counts
+from raftalloc.core.preemption.eligibility import hourly_victim_counts, is_old_enough
 from raftalloc.core.preemption.rules1.nominal import filter_borrowed, preserves_nominal_quotas
 from raftalloc.core.preemption.victims import VictimSearch
 from raftalloc.core.scheduler.feasibility import (
@@ -128,7 +128,7 @@ def _candidates(state: State, queued: Queued) -> Column:
     eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
     eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0) & (columns["node"] >= 0)
     eligible &= columns["replacement"] == 0
-    eligible &= columns["granted_ms"] + settings.min_run_ms <= state.now_ms
+    eligible &= is_old_enough(state)
     rows: Column = np.flatnonzero(eligible)
     return rows
 

@@ -16,7 +16,6 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.scheduler.backfill.open_ended import lacks_duration
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
@@ -52,9 +51,7 @@ def refilled_owners(state: State) -> Iterator[Queued]:
 
 def _holds_with_room(state: State) -> Iterator[PlannedStart]:
     """Yield the overdue holds on nodes that may get another standby node, oldest first."""
-    settings = state.queue.settings
-    has_evictors = settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM
-    if not (state.rules.standby_nodes and has_evictors):
+    if not (state.rules.standby_nodes and state.queue.allows_victims()):
         return
     for request_id, plan in work.counted(sorted(state.planned_starts.by_id.items()), 1):
         event = plan.event

@@ -134,6 +134,6 @@ def competes(state: State, row: int, deadline_ms: int) -> bool:
     if 0 < deadline_ms <= state.now_ms:
         return False  # Its time to leave is already up.
     # One that ends by itself before the deadline, or else within a grace period, needs no place.
-    leave_by_ms = deadline_ms or state.now_ms + state.queue.settings.grace_ms
+    leave_by_ms = deadline_ms or state.grace_end_ms
     ends_in_time = 0 < get(row, "ends_ms") <= leave_by_ms
     return not ends_in_time

@@ -21,7 +21,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
+from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
@@ -44,7 +44,7 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
     queued = pending.queued
     if not state.rules.preemptors_first:
         return False
-    if settings.preemption == NO_PREEMPTION and settings.reclaim == NO_RECLAIM:
+    if not state.queue.allows_victims():
         return False
     # The grace period is no protection, since an agent may stop as soon as it is notified.
     protected_ms = settings.min_run_ms + (

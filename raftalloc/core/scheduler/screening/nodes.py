@@ -12,7 +12,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.model.commands import CRITICAL, NO_PREEMPTION, NO_RECLAIM
+from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.scheduler.bucket_groups import Selectors
 from raftalloc.core.scheduler.screening import ceilings
 from raftalloc.core.state.queue.plans import PlannedStart
@@ -146,7 +146,7 @@ class FrozenNodeScreen(NodeScreen):
 
     def _plans_on(self, row: int) -> list[PlannedStart]:
         settings = self._state.queue.settings
-        may_evict = settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM
+        may_evict = state.queue.allows_victims()
         plans = super()._plans_on(row)
         return [plan for plan in plans if not (may_evict and plan.kind.yields_to_evictors)]
 

@@ -361,6 +361,10 @@ class Queue:
         """Return whether subpriorities affect the order of the pending requests."""
         return bool(np.count_nonzero(self.buckets.subpriority)) and self.uses_priorities()
 
+    def allows_victims(self) -> bool:
+        """Return whether requests may end other work, by preemption or by reclaim."""
+        return self.settings.preemption == LOWER_PRIORITY or self.settings.reclaim != NO_RECLAIM
+
     def uses_fair_tree(self) -> bool:
         return self.settings.order in FAIR_TREE_ORDERS
 
