@@ -19,7 +19,7 @@ from raftalloc.core.decide.kinds import can_have_either_scope, define_kinds
 from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
-from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
+from raftalloc.core.decide.reservations.rules1 import relocate_reservation
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
     Cordon,

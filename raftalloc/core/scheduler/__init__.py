@@ -10,8 +10,8 @@ Start with `admission`, the scheduling loop, and `feasibility`, which checks one
     pools/            how many nodes each elastic pool should have
 
 `grants`, `rejections` and `attribution` describe the outcome of an attempt, and `requeue` turns a
-victim back into a request. `bucket_groups` and `turn` only save work. `refill_wait` runs only
-without the rule `full_burst_refill`.
+victim back into a request. `bucket_groups` and `turn` only save work. A module named `rulesN` runs only
+under rules version N or older.
 
 `docs/internals/glossary.md` defines the terms.
 """

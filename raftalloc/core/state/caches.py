@@ -42,7 +42,7 @@ class FreedResources:
         is_entry_start: The first admission pass of this entry has yet to finish. A replica restored just
             before the entry retries every request in that pass, so two behaviours depend on it. Without
             the rule `prompt_wakeups`, `wake_all_soon` retries at once only until then. Without
-            `full_burst_refill`, `settle` calls `refill_wait.restore_blockers` before that pass.
+            `full_burst_refill`, `settle` calls `screening.rules2.restore_blockers` before that pass.
         previous_entry_ms: The cluster time before this entry, to tell what the clock alone has changed.
         reorder_count: Incremented by `invalidation.on_reordered`, so that a pass in progress notices.
         needs_drain_review: `settle` must update the notices of drains in this entry.

@@ -47,7 +47,7 @@ from raftalloc.core.model.throttling.throttle_events import (
 )
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.throttle import breakers, health, tallies
+from raftalloc.core.throttle import breakers, health, rules5, tallies
 from raftalloc.core.throttle.buckets import current_limit, lower_levels
 from raftalloc.core.throttle.circuits import Membership, Report, can_record
 
@@ -139,7 +139,7 @@ def _cut_rate(report: Report, circuit: Circuit, until_ms: int) -> Iterator[Healt
                 report.provider, circuit, report.member.own, until_ms, report.now_ms
             )
     elif callers == WHOLE_PROVIDER and (rules.model_rates or not circuit.model):
-        yield from health.cut_rate(report.provider, circuit, until_ms, report.now_ms)
+        yield from rules5.cut_rate(report.provider, circuit, until_ms, report.now_ms)
 
 
 def _is_refused_alone(report: Report, circuit: Circuit) -> bool:

@@ -1,8 +1,7 @@
 """React to a provider's responses: circuit breaker, pause, billing block and AIMD.
 
 A circuit is stopped by a pause after a 429, by a block after a billing error, or by its breaker.
-`check` tells whether a call may go. `containment` decides which circuit an error stops. Without the
-rule `contained_errors`, `report` and `report_probe` take its place.
+`check` tells whether a call may go. `containment` decides which circuit an error stops.
 
 A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
 probes. It closes once enough of them have succeeded, and opens again if one fails.
@@ -34,8 +33,6 @@ from raftalloc.core.model.throttling.throttle_events import (
     CallsReported,
     CircuitRemoved,
     HealthEvent,
-    ProviderBlocked,
-    ProviderPaused,
     ProviderResumed,
     RateAdapted,
 )
@@ -102,37 +99,6 @@ def _check_circuit(
     return None
 
 
-def report(
-    provider: Provider, feedback: Feedback, principal: str, now_ms: int
-) -> Iterator[HealthEvent]:
-    """Apply outcomes to the whole provider, as before the rule `contained_errors`."""
-    if feedback.billing_error and not provider.health.billing_error:
-        yield ProviderBlocked(provider.name, feedback.billing_error, principal)
-    if feedback.rate_limited or feedback.retry_after_ms:
-        until_ms = now_ms + pause_ms(feedback)
-        if until_ms > provider.health.paused_until_ms:
-            yield ProviderPaused(provider.name, until_ms, principal)
-        if feedback.rate_limited:
-            yield from cut_rate(provider, WHOLE_PROVIDER, until_ms, now_ms)
-    policy = provider.spec().breaker
-    is_counting = provider.health.breaker == CLOSED and not policy.disabled
-    if is_counting and (feedback.successes or feedback.failures):
-        yield CallsReported(provider.name, feedback.successes, feedback.failures)
-        if provider.health.counts.is_failing(policy.failure_percent, policy.minimum_calls):
-            yield BreakerChanged(provider.name, OPEN, "FAILURES", now_ms + policy.open_ms)
-
-
-def report_probe(provider: Provider, holder: str, probe: int, now_ms: int) -> Iterator[HealthEvent]:
-    """Apply a probe's result, unless the breaker has changed state since it was granted."""
-    if holder not in provider.health.probers:
-        return
-    policy = provider.spec().breaker
-    if probe == throttle.PROBE_FAILED:
-        yield BreakerChanged(provider.name, OPEN, "PROBE_FAILED", now_ms + policy.open_ms)
-    elif probe == throttle.PROBE_SUCCEEDED:
-        yield from count_probe_success(provider)
-
-
 def count_probe_success(
     provider: Provider, circuit: Circuit = WHOLE_PROVIDER
 ) -> Iterator[HealthEvent]:
@@ -194,16 +160,6 @@ def pause_ms(feedback: Feedback) -> int:
     return min(feedback.retry_after_ms or PAUSE_MS_DEFAULT, PAUSE_MS_MAX)
 
 
-def cut_rate(
-    provider: Provider, circuit: Circuit, until_ms: int, now_ms: int
-) -> Iterator[HealthEvent]:
-    """Lower only configured rates, as before the rule `observed_pace`."""
-    spec = provider.spec()
-    adapts = spec.rates and not spec.adaptive.disabled
-    if adapts and now_ms >= provider.health_of(circuit).episode_until_ms:
-        yield _cut(provider, circuit, until_ms, now_ms)
-
-
 def cut_observed_rate(
     provider: Provider, circuit: Circuit, caller: Circuit, until_ms: int, now_ms: int
 ) -> Iterator[HealthEvent]:
@@ -212,7 +168,7 @@ def cut_observed_rate(
         return
     health = provider.health_of(circuit)
     if now_ms >= health.episode_until_ms:
-        cut = _cut(provider, circuit, until_ms, now_ms)
+        cut = build_cut(provider, circuit, until_ms, now_ms)
         base_rate = pace.base_after_cut(provider, circuit, cut.percent, now_ms)
         yield replace(cut, base_rate=base_rate, suspect=tuple(caller))
     elif base_rate := pace.corrected_base(provider, circuit, now_ms):
@@ -220,7 +176,8 @@ def cut_observed_rate(
         yield replace(correction, base_rate=base_rate)
 
 
-def _cut(provider: Provider, circuit: Circuit, until_ms: int, now_ms: int) -> RateAdapted:
+def build_cut(provider: Provider, circuit: Circuit, until_ms: int, now_ms: int) -> RateAdapted:
+    """Build the event that lowers a rate and begins an episode."""
     policy = provider.spec().adaptive
     lowered = provider.health_of(circuit).percent * (100 - policy.decrease_percent) // 100
     percent = max(policy.min_percent, lowered)

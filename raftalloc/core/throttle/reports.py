@@ -30,7 +30,7 @@ from raftalloc.core.model.throttling.throttle_events import ThrottleEvent
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider
-from raftalloc.core.throttle import health
+from raftalloc.core.throttle import health, rules2
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route, find_route, recorded_route
 from raftalloc.core.throttle.circuits import Membership, Report
 from raftalloc.core.throttle.containment import apply_report
@@ -46,8 +46,8 @@ def report_token_request(
     now_ms = state.now_ms
     holder = command.holder
     if not state.rules.contained_errors:
-        yield from health.report(provider, command.feedback, principal, now_ms)
-        yield from health.report_probe(provider, holder, command.probe, now_ms)
+        yield from rules2.report(provider, command.feedback, principal, now_ms)
+        yield from rules2.report_probe(provider, holder, command.probe, now_ms)
         return
     previous = provider.holders.get(holder)
     if isinstance(route, Rejection):
@@ -75,12 +75,12 @@ def report_settlement(
     permit = provider.holders.get(command.permit_id)
     probe_result = _probe_result(feedback)
     if not state.rules.contained_errors:
-        yield from health.report(provider, feedback, principal, now_ms)
+        yield from rules2.report(provider, feedback, principal, now_ms)
         # An expired permit is no longer listed as a prober, but its success still counts.
         if not permit and probe_result == throttle.PROBE_SUCCEEDED:
             yield from health.count_probe_success(provider)
         else:
-            yield from health.report_probe(provider, command.permit_id, probe_result, now_ms)
+            yield from rules2.report_probe(provider, command.permit_id, probe_result, now_ms)
         return
     route: Route | Rejection
     if permit:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.decide.allocations import build_ended_event, to_queued
-from raftalloc.core.decide.reservations.lifecycle import end_reservation
+from raftalloc.core.decide.reservations.ending import end_reservation
 from raftalloc.core.evolve.dispatch import evolve
 from raftalloc.core.model.commands import Allocate, Drain, Migrate, Origin
 from raftalloc.core.model.events import (

@@ -74,7 +74,7 @@ def _refill_too_fast(carry_over):
 
 
 def _break_on_opening(open_reservation):
-    from raftalloc.core.decide.reservations.lifecycle import end_reservation
+    from raftalloc.core.decide.reservations.ending import end_reservation
     from raftalloc.core.model.events import BROKEN
 
     def patched(state, reservation):

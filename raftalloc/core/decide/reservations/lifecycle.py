@@ -1,4 +1,4 @@
-"""Book, open, relocate and end reservations.
+"""Book, open and cancel reservations.
 
 `scheduler.reservations.booking` searches for a window and suppliers; this module records the
 result. `templates` handles the reservations that are booked later, and `guarantees` those at risk.
@@ -7,18 +7,19 @@ A booking plan has one reservation slot for each node.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 
 from raftalloc.core.access import protection
-from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
+from raftalloc.core.decide.allocations import Decision, to_queued
 from raftalloc.core.decide.reservations import (
     early_close,
     guarantees,
     maintenance,
     moving_aside,
-    shared_draws,
+    rules1,
+    rules5,
 )
-from raftalloc.core.decide.reservations.fallbacks import fallback_ids
+from raftalloc.core.decide.reservations.ending import end_group
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
@@ -27,15 +28,12 @@ from raftalloc.core.model.events import (
     AWAITING_QUOTA,
     BROKEN,
     CANCELLED,
-    COMPLETED,
-    RESERVATION_ENDED,
     Event,
     Promised,
     ReservationAtRisk,
     ReservationDefined,
     ReservationEnded,
     ReservationMade,
-    ReservationMoved,
     ReservationOpened,
     Unpromised,
 )
@@ -45,9 +43,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import node_templates
 from raftalloc.core.placement.reservations import (
     compile_reserved,
-    place_reservation,
     placement_ids,
-    window_capacity,
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.scheduler.backfill.planning import plan_all_lanes_ahead
@@ -60,7 +56,7 @@ from raftalloc.core.scheduler.reservations.booking.search import (
 )
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
-from raftalloc.core.state.reservations.table import SERVING_STATES, Reservation
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 
@@ -212,22 +208,6 @@ def book(
     return first_id
 
 
-def can_open(state: State, reservation: Reservation) -> bool:
-    """Return whether a reservation's suppliers are serving, and have its amounts and GPUs free now."""
-    booking = reservation.event
-    fleet = state.fleet
-    for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True):
-        row = fleet.row(supplier)
-        if row < 0 or fleet.states[row] not in SERVING_STATES:
-            return False
-        if fleet.matrix.free[row, state.kinds.column(kind)] < amount:
-            return False
-    node = fleet.row(booking.node_id)
-    return all(
-        int(fleet.device_free[node, int(device)]) >= amount for device, amount in booking.devices
-    )
-
-
 def check_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """Do what is due at a reservation's timer."""
     if reservation.event.maintenance:
@@ -244,71 +224,13 @@ def open_reservation(state: State, reservation: Reservation) -> Generator[Event,
         return
     if state.rules.guaranteed_reservations:
         yield from guarantees.check_reservation(state, reservation)
-    elif not can_open(state, reservation):
-        yield from relocate_reservation(state, reservation)
+    elif not rules1.can_open(state, reservation):
+        yield from rules1.relocate_reservation(state, reservation)
     if state.reservations.awaits_quota(reservation_id):
         # Opening would charge the quota beyond its limit.
         yield from end_group(state, state.reservations.group(reservation.group_id), BROKEN)
     if reservation_id in state.reservations.by_id:  # A failed relocation has ended it.
         yield ReservationOpened(reservation_id)
-
-
-def relocate_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """Move a reservation, or end it as `BROKEN` if it is open or fits nowhere.
-
-    With the rule `guaranteed_reservations`, `guarantees` is used instead.
-    """
-    booking = reservation.event
-    placement = None
-    if not reservation.open:
-        demand = compile_reserved(state, booking, booking.demand)
-        assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
-        start_ms = max(booking.start_ms, state.now_ms)
-        free = window_capacity(state, start_ms, booking.end_ms, moving_id=booking.reservation_id)
-        placement = place_reservation(state, free, demand)
-    if placement is None:
-        yield from end_reservation(state, reservation, BROKEN)
-        return
-    yield ReservationMoved(booking.reservation_id, *placement_ids(state, booking.demand, placement))
-
-
-def end_reservation(
-    state: State, reservation: Reservation, reason: str
-) -> Generator[Event, None, None]:
-    """Detach or end the allocations drawn from a reservation, then end the reservation itself."""
-    booking = reservation.event
-    if booking.maintenance:
-        yield from maintenance.end_window(state, reservation, reason)
-        return
-    yield from shared_draws.detach_all(state, [reservation])
-    for allocation_id in state.allocations.ids_in_reservation(booking.reservation_id):
-        yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
-    yield ReservationEnded(booking.reservation_id, reason, booking.agent_id, booking.workflow_id)
-
-
-def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """End a reservation that has reached its end time. One still at risk counts as `BROKEN`."""
-    ending = [reservation]
-    if reservation.event.shared_with and state.rules.revocable_ends:
-        # A gang that draws from several nodes continues or ends as a whole.
-        ending = state.reservations.group(reservation.group_id)
-        yield from shared_draws.detach_all(state, ending)
-    for each in ending:
-        is_at_risk = each.event.reservation_id in state.reservations.at_risk
-        yield from end_reservation(state, each, BROKEN if is_at_risk else COMPLETED)
-
-
-def end_group(state: State, group: list[Reservation], reason: str) -> Generator[Event, None, None]:
-    """End all nodes of a reservation."""
-    yield from shared_draws.detach_all(state, group)
-    for reservation in group:
-        yield from end_reservation(state, reservation, reason)
-
-
-def _end_fallbacks(state: State, group: list[Reservation]) -> Iterator[Event]:
-    """End a reservation's draws on other nodes without notice, as rules 5 do."""
-    for allocation_id in fallback_ids(state, group[0]):
-        yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
 
 
 def cancel_reservation(
@@ -336,7 +258,7 @@ def cancel_reservation(
         if state.rules.early_close_notices:
             yield from early_close.release_draws(state, group, operator or origin.principal)
         else:
-            yield from _end_fallbacks(state, group)
+            yield from rules5.end_fallbacks(state, group)
         yield from end_group(state, group, CANCELLED)
     # A series, or a template that is not booked yet.
     if reservation_id in state.templates.by_id:

@@ -16,10 +16,10 @@ from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.reservations import early_close, in_place, templates
+from raftalloc.core.decide.reservations.ending import end_group
 from raftalloc.core.decide.reservations.lifecycle import (
     book,
     build_planner,
-    end_group,
     limit_protection,
     plan_overdue_starts,
     plan_window,
