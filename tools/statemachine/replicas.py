@@ -18,7 +18,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.resources.card_identity import CardId, identify_cards
 from raftalloc.core.model.rules import RULES_1, RULES_3
-from raftalloc.core.scheduler.admission import REPLANS_MAX
+from raftalloc.core.scheduler.starting import REPLANS_MAX
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain

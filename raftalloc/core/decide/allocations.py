@@ -44,7 +44,6 @@ from raftalloc.core.placement.providers import (
     constraints_select_providers,
 )
 from raftalloc.core.quota import durations
-from raftalloc.core.scheduler.admission import start_members
 from raftalloc.core.scheduler.attribution import attribute
 from raftalloc.core.scheduler.backfill.blocking_plan import check_held
 from raftalloc.core.scheduler.feasibility import (
@@ -59,6 +58,7 @@ from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.reservations.draws import named_draws, sharing, sized_draws
 from raftalloc.core.scheduler.size_options import first_option
+from raftalloc.core.scheduler.starting import start_members
 from raftalloc.core.state.queue import buckets, pending
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
 from raftalloc.core.state.reservations.access import (

@@ -1,6 +1,6 @@
 """Decide when requests start. `docs/internals/scheduling-cycle.md` shows how the parts fit.
 
-Start with `admission`, the scheduling loop, and `feasibility`, which checks one request.
+Start with `admission`, the scheduling loop. `starting` starts one request, and `feasibility` checks it.
 
     order/            which pending request goes first
     screening/        which pending requests are worth trying

@@ -6,6 +6,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.scheduler.backfill.planning import Planner
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
 
 
@@ -13,13 +14,15 @@ class Turn:
     """The turn of one pending request, which may give it to another. Valid only while the state is unchanged.
 
     Attributes:
+        owner: The request whose turn it is.
         planner: Plans the starts that a grant in this turn would overtake.
     """
 
-    def __init__(self, state: State, owner: Queued) -> None:
+    def __init__(self, state: State, owner: PendingRequest) -> None:
         self._state = state
         self._results: dict[int, list[Placement] | Blocked] = {}
-        self.planner = Planner(state, owner)
+        self.owner = owner
+        self.planner = Planner(state, owner.queued)
 
     def try_start(self, queued: Queued) -> list[Placement] | Blocked:
         """Return `feasibility.try_start` for a pending request, computed at most once."""

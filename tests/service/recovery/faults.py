@@ -4,7 +4,7 @@ import sys
 
 from raftalloc.core.decide.reservations import lifecycle as reservations
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler import starting
 from raftalloc.server.main import main
 
 POISON = "poison"
@@ -12,7 +12,7 @@ POISON = "poison"
 
 def plant_faults(patch):
     """Fail when any reservation opens, and when agent POISON is admitted from the queue."""
-    build_grant = admission.build_grant
+    build_grant = starting.build_grant
 
     def fail_for_poison(state, queued, *arguments, **options):
         if queued.agent_id == POISON and queued.request_id in state.queue.requests:
@@ -23,7 +23,7 @@ def plant_faults(patch):
     def fail_to_open(*_, **__):
         raise ZeroDivisionError("planted in a timer")
 
-    patch(admission, "build_grant", fail_for_poison)
+    patch(starting, "build_grant", fail_for_poison)
     patch(reservations, "ReservationOpened", fail_to_open)
 
 

@@ -120,7 +120,6 @@ def _plan_above_nominal(
 def _candidates(state: State, queued: Queued) -> Column:
     """Return the allocation rows that the request may preempt, ignoring the hourly cap."""
     table = state.allocations.table
-    settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     # An unused row has the ID 0. `preempt_ms` and `preemptor` mark a victim, `reservation_id` an
     # allocation from a reservation, and `replacement` the original of a migration.

@@ -109,7 +109,6 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
 def _candidates(state: State, queued: Queued) -> Column:
     """Return other quotas' preemptible allocation rows, lowest priority and youngest first."""
     table = state.allocations.table
-    settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     own_quota = state.quotas.charged_row(queued.agent_type)
     # The exemptions are those of `priority._candidates`, except that any priority qualifies, and so

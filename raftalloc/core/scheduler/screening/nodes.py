@@ -145,8 +145,7 @@ class FrozenNodeScreen(NodeScreen):
         return super()._exceed_reservations(slots, row, needs) & is_timed
 
     def _plans_on(self, row: int) -> list[PlannedStart]:
-        settings = self._state.queue.settings
-        may_evict = state.queue.allows_victims()
+        may_evict = self._state.queue.allows_victims()
         plans = super()._plans_on(row)
         return [plan for plan in plans if not (may_evict and plan.kind.yields_to_evictors)]
 

@@ -18,7 +18,7 @@ from raftalloc.core.model.rejections import describe
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain
-from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler import starting
 from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.order import cursors, overdue
 from raftalloc.server.convert.responses import blocker_to_proto
@@ -208,8 +208,8 @@ def test_release_does_not_try_every_bucket(harness, monkeypatch):
         0, *[allocate(cpu=1, memory=999 - n, wait_ms=WEEK) for n in range(200)]
     )
     attempts = []
-    try_start = admission.try_start
-    for module in (admission, cursors):
+    try_start = starting.try_start
+    for module in (starting, cursors):
         monkeypatch.setattr(
             module, "try_start", lambda *args: attempts.append(1) or try_start(*args)
         )
@@ -238,4 +238,4 @@ def test_unplaced_request_behind_a_quota_hold_is_planned_at_most_once(backfill):
 
 def test_rules_3_plan_an_unplaced_request_behind_a_quota_hold_up_to_the_limit():
     count = plans_before_an_unrelated_grant(commands.CONSERVATIVE, rules=3)
-    assert count == admission.REPLANS_MAX
+    assert count == starting.REPLANS_MAX

@@ -27,7 +27,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, NUMBER_MAX, Rejection
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.scheduler.admission import ADMITTED_MAX, start_members
+from raftalloc.core.scheduler.admission import ADMITTED_MAX
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.feasibility import check_satisfiable, compile_pending
 from raftalloc.core.scheduler.grants import build_grant, check_agent_type
@@ -41,6 +41,7 @@ from raftalloc.core.scheduler.reservations.draws import (
 )
 from raftalloc.core.scheduler.reservations.draws.draw_plans import next_members, rank
 from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
+from raftalloc.core.scheduler.starting import start_members
 from raftalloc.core.state.queue.buckets import DRAW
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.access import may_draw
