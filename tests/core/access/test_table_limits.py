@@ -6,8 +6,9 @@ from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import HIGH, SetQuota
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.rules import RULES_3, RULES_4
+from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.query.table_sizes import nearly_full_tables
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import code_of, node, quota
 from tests.core.support.harness import Harness
 
@@ -55,7 +56,7 @@ def test_revocations_are_limited_only_before_rules_4(monkeypatch):
     assert Harness().submit(revoke).status == DONE
 
 
-@pytest.mark.parametrize("rules", [RULES_3, RULES_4])
+@pytest.mark.parametrize("rules", [RULES_3, RULES_VERSION])
 def test_scoped_caller_leaves_the_last_kinds_to_the_operator_from_rules_4(rules):
     harness = Harness(quota("team"), rules=rules, replicas=None)
     free = KINDS_MAX - len(harness.state.kinds)

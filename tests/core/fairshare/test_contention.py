@@ -5,7 +5,8 @@ from collections import Counter
 import pytest
 
 from raftalloc.core.model import commands as c
-from raftalloc.core.model.rules import RULES_5, RULES_6
+from raftalloc.core.model.rules import RULES_5
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.fairshare.support import FAIR_ORDERS, job, order, serve, share, team
 from tests.core.support.commands import node, provider, reserve
 from tests.core.support.harness import HOUR, MINUTE, Harness
@@ -39,7 +40,7 @@ def test_reservation_does_not_rank_its_own_draw_last(queue_order, parent):
     assert serve(harness, 1) == ["audit"]
 
 
-@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 600_000), (RULES_6, 200_000)])
+@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 600_000), (RULES_VERSION, 200_000)])
 def test_share_counts_only_the_drawn_part_from_rules_6(rules, expected):
     harness = Harness(node("n", cpu=10), job("b", cpu=1), rules=rules)
     harness.submit(job("a", cpu=2, reservation_id=open_reservation(harness, "a", cpu=6)))
@@ -57,16 +58,16 @@ def test_draw_is_within_the_nominal_that_its_reservation_holds():
 # Nested quotas
 
 
-@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 500_000), (RULES_6, 0)])
+@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 500_000), (RULES_VERSION, 0)])
 def test_kind_that_only_one_member_holds_costs_it_no_share_from_rules_6(rules, expected):
     harness = Harness(node("n", cpu=8, disk=8), team("org"), team("a", "org"), rules=rules)
     harness.submit(job("a", disk=4), job("b", cpu=1))
     assert share(harness, "a") == expected
-    harness.submit(c.SwitchRules(RULES_6))
+    harness.submit(c.SwitchRules(RULES_VERSION))
     assert share(harness, "a") == 0
 
 
-@pytest.mark.parametrize(("rules", "first"), [(RULES_5, "b"), (RULES_6, "a")])
+@pytest.mark.parametrize(("rules", "first"), [(RULES_5, "b"), (RULES_VERSION, "a")])
 def test_nominal_above_default_covers_its_members_from_rules_6(rules, first):
     teams = team("org", cpu=4), team("default", "org"), team("b"), team("x")
     harness = Harness(node("n", cpu=8), *teams, job("x", cpu=8), rules=rules)
@@ -77,7 +78,7 @@ def test_nominal_above_default_covers_its_members_from_rules_6(rules, first):
 # Short kinds
 
 
-@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 8), (RULES_6, 4)])
+@pytest.mark.parametrize(("rules", "expected"), [(RULES_5, 8), (RULES_VERSION, 4)])
 def test_nominal_cores_win_no_gpus_from_rules_6(rules, expected):
     harness = Harness(node("n", ("A",) * 8, cpu=64), team("a", cpu=16), rules=rules)
     harness.submit(*(job(name, gpu=GPU, cpu=1, count=99) for name in "ab"))
@@ -120,7 +121,7 @@ def test_idle_cards_of_another_model_do_not_make_cores_the_short_kind():
 def test_raising_the_rules_reorders_the_queue():
     harness = Harness(node("n", ("A",), cpu=64), team("a", cpu=16), rules=RULES_5)
     harness.submit(*(job(name, gpu=GPU, cpu=1) for name in ("x", "b_1", "b_2", "a")))
-    harness.submit(c.SwitchRules(RULES_6))
+    harness.submit(c.SwitchRules(RULES_VERSION))
     assert order(harness) == ["b_1", "b_2", "a"]
 
 

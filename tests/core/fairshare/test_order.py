@@ -5,8 +5,9 @@ import pytest
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Aged, Granted, Preempting
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
-from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.state.queue import agent_turns
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.fairshare.support import FAIR_ORDERS, job, order, serve, share, team
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import HOUR, Harness
@@ -26,7 +27,7 @@ def test_work_within_nominal_goes_before_a_borrower_that_holds_less(queue_order)
 
 @pytest.mark.parametrize(
     ("rules", "queue_order"),
-    [(RULES_4, c.PRIORITY_WITH_FAIRSHARE), (RULES_5, c.FIFO), (RULES_5, c.PRIORITY)],
+    [(RULES_4, c.PRIORITY_WITH_FAIRSHARE), (RULES_VERSION, c.FIFO), (RULES_VERSION, c.PRIORITY)],
 )
 def test_older_rules_and_other_orders_ignore_nominal_and_turns(rules, queue_order):
     harness = Harness(
@@ -229,8 +230,8 @@ def test_prioritized_request_takes_its_agents_turn_in_the_new_bucket():
 @pytest.mark.parametrize(
     ("rules", "queue_order", "change"),
     [
-        (RULES_4, c.FAIR_SHARE, c.SwitchRules(RULES_5)),
-        (RULES_5, c.FIFO, c.SetQueue(order=c.FAIR_SHARE)),
+        (RULES_4, c.FAIR_SHARE, c.SwitchRules(RULES_VERSION)),
+        (RULES_VERSION, c.FIFO, c.SetQueue(order=c.FAIR_SHARE)),
     ],
 )
 def test_agents_that_already_wait_begin_to_take_turns(rules, queue_order, change):

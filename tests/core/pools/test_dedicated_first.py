@@ -5,17 +5,18 @@ import pytest
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, ReservationMade
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE, SetPool
-from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.model.scheduling.placement_spec import (
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
     PlacementSpec,
 )
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import HOUR, Harness
 
 
-def fleet(shared_cores, rules=RULES_5):
+def fleet(shared_cores, rules=RULES_VERSION):
     shared = (node(f"shared{number}", cpu=shared_cores) for number in (1, 2))
     own = (node(f"own{at}", cpu=32, attributes=((POOL_ATTRIBUTE, "own"),)) for at in (1, 2))
     return Harness(*shared, SetPool("own", dedicated_to=("a",)), *own, rules=rules)

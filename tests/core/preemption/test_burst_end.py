@@ -3,14 +3,15 @@
 import pytest
 
 from raftalloc.core.model import commands as c
-from raftalloc.core.model.rules import RULES_4, RULES_5
+from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import allocate, node, quota, quota_with
 from tests.core.support.harness import HOUR, MINUTE, Harness
 
 PREEMPTION = c.SetQueue(preemption=c.LOWER_PRIORITY)
 
 
-def bursting(settings, rules=RULES_5):
+def bursting(settings, rules=RULES_VERSION):
     spec = quota_with("a", burst=1500, burst_ms=5 * MINUTE)
     harness = Harness(settings, node("n", cpu=64), spec, quota("a", cpu=16), rules=rules)
     harness.submit(allocate(cpu=4, count=6, priority=c.CRITICAL))
@@ -20,9 +21,9 @@ def bursting(settings, rules=RULES_5):
 @pytest.mark.parametrize(
     ("settings", "rules", "running"),
     [
-        (PREEMPTION, RULES_5, 4),
-        (c.SetQueue(reclaim=c.RECLAIM_NOMINAL), RULES_5, 4),
-        (c.SetQueue(), RULES_5, 6),
+        (PREEMPTION, RULES_VERSION, 4),
+        (c.SetQueue(reclaim=c.RECLAIM_NOMINAL), RULES_VERSION, 4),
+        (c.SetQueue(), RULES_VERSION, 6),
         (PREEMPTION, RULES_4, 6),
     ],
 )
@@ -36,7 +37,10 @@ def test_preemption_or_reclaim_ends_a_burst(settings, rules, running):
 
 @pytest.mark.parametrize(
     ("settings", "rules", "change"),
-    [(c.SetQueue(), RULES_5, PREEMPTION), (PREEMPTION, RULES_4, c.SwitchRules(RULES_5))],
+    [
+        (c.SetQueue(), RULES_VERSION, PREEMPTION),
+        (PREEMPTION, RULES_4, c.SwitchRules(RULES_VERSION)),
+    ],
 )
 def test_burst_that_is_already_over_ends_once_it_is_enforced(settings, rules, change):
     harness = bursting(settings, rules)

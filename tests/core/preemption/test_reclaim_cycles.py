@@ -16,6 +16,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.events import Granted, Preempting, Queued
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import allocate, node, vector
 from tests.core.support.harness import DAY, HOUR, Harness
 from tests.marks import campaign
@@ -117,7 +118,7 @@ def _job(team, subpriority, cpu=1):
     return allocate(team, cpu=cpu, terms=_terms(subpriority), wait_ms=DAY, requeue=True)
 
 
-def _victims_of_one_more_job(running, *, rules=6):
+def _victims_of_one_more_job(running, *, rules=RULES_VERSION):
     """Fill a node with `(team, subpriority)` jobs, and queue one of subpriority 9 for `high`."""
     jobs = [_job(*each) for each in running]
     harness = Harness(FAIR, node("n", cpu=len(jobs)), *jobs, rules=rules)

@@ -8,9 +8,10 @@ from raftalloc.client.stubs.quotas import prepare_update
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.model.fleet.pools import SetPool
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.rules import RULES_5, RULES_6
+from raftalloc.core.model.rules import RULES_5
 from raftalloc.core.model.throttling.throttle import DeleteRateLimit, LimitSpec, SetRateLimit
 from raftalloc.core.quota.agent_types import other_matches
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.reservations import match_quota
@@ -54,7 +55,7 @@ SETTINGS = {
 }
 
 
-def state_with(*names, rules=RULES_6):
+def state_with(*names, rules=RULES_VERSION):
     return Harness(*map(quota, names), rules=rules, replicas=None).state
 
 
