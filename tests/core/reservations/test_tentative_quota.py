@@ -8,6 +8,7 @@ from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import (
     AWAITING_QUOTA,
     BROKEN,
+    COMPLETED,
     Ended,
     ReservationAtRisk,
     ReservationEnded,
@@ -39,9 +40,30 @@ def test_booking_becomes_firm_when_the_work_ends(harness):
     assert harness.submit_at(HOUR, allocate("a", cpu=2, reservation_id=booked)).status == GRANTED
 
 
-def test_booking_breaks_if_the_work_still_runs_at_its_start(harness):
+def test_booking_opens_late_if_the_work_outlasts_its_start(harness):
+    booked = harness.submit(BOOKING).subject
+    harness.advance_to(HOUR + 10 * MINUTE)
+    harness.submit(allocate("a", cpu=2, duration_ms=MINUTE, wait_ms=DAY))
+    harness.submit(allocate("a", cpu=2, reservation_id=booked, wait_ms=DAY))
+    assert harness.values(ReservationOpened, "reservation_id") == []
+    harness.release(1)
+    assert [grant.reservation_id for grant in harness.live_grants()] == [booked]
+    harness.advance_to(2 * HOUR)
+    assert harness.values(ReservationEnded, "reason") == [COMPLETED]
+
+
+def test_nodes_of_a_late_booking_open_together():
+    nodes = node("n", cpu=4), node("m", cpu=4)
+    harness = Harness(*nodes, quota("a", cpu=4), allocate("a", cpu=1), replace(BOOKING, nodes=2))
+    harness.advance_to(HOUR + MINUTE)
+    assert harness.events(ReservationOpened) == []
+    harness.release(1)
+    assert len(harness.last_events(ReservationOpened)) == 2
+
+
+def test_booking_breaks_if_the_work_outlasts_its_window(harness):
     harness.submit(BOOKING)
-    harness.advance_to(HOUR)
+    harness.advance_to(2 * HOUR)
     assert harness.values(ReservationOpened, "reservation_id") == []
     assert harness.values(ReservationEnded, "reason") == [BROKEN]
     assert harness.values(Ended, "reason") == []

@@ -10,7 +10,8 @@ Four kinds of reservation are at risk:
 - One that lost a supplier. The ID of that supplier is empty in its event.
 - One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
 - A tentative one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
-- A tentative one whose quota such work holds (`AWAITING_QUOTA`). It has no suppliers, and cannot open.
+- A tentative one whose quota such work holds (`AWAITING_QUOTA`). It has no suppliers, and opens
+  only once the quota has room.
 
 A `node_id` parameter can name any supplier.
 
@@ -129,10 +130,15 @@ def _retry_quota(state: State, reservation: Reservation) -> Events:
     """Place a tentative reservation if its quota now has room, or leave it waiting only for suppliers."""
     if not fits_quota(state, reservation):
         return
-    has_moved = yield from _move(state, reservation, _NO_SUPPLIER)
-    if not has_moved:
-        risk = state.reservations.at_risk[reservation.event.reservation_id]
-        yield replace(risk, reason=AWAITING_CAPACITY if risk.node_id else AWAITING_NODE)
+    reservations = state.reservations
+    # The check covers all nodes of the group, which must open together.
+    for member in work.counted(reservations.group(reservation.group_id)):
+        if not reservations.awaits_quota(member.event.reservation_id):
+            continue
+        has_moved = yield from _move(state, member, _NO_SUPPLIER)
+        if not has_moved:
+            risk = reservations.at_risk[member.event.reservation_id]
+            yield replace(risk, reason=AWAITING_CAPACITY if risk.node_id else AWAITING_NODE)
 
 
 def _verify_suppliers(state: State, reservation: Reservation) -> Events:
@@ -154,6 +160,8 @@ def _next_check_ms(state: State, reservation: Reservation) -> int:
     times = [state.notice_ms(reservation), *state.review_times_ms(reservation)]
     if reservation.event.reservation_id in state.reservations.at_risk:
         times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
+    if state.reservations.awaits_quota(reservation.event.reservation_id):
+        times.append(reservation.event.start_ms)
     return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)
 
 

@@ -26,7 +26,6 @@ from raftalloc.core.model.events import (
     AWAITING_CAPACITY,
     AWAITING_NODE,
     AWAITING_QUOTA,
-    BROKEN,
     CANCELLED,
     Event,
     Promised,
@@ -226,9 +225,6 @@ def open_reservation(state: State, reservation: Reservation) -> Generator[Event,
         yield from guarantees.check_reservation(state, reservation)
     elif not rules1.can_open(state, reservation):
         yield from rules1.relocate_reservation(state, reservation)
-    if state.reservations.awaits_quota(reservation_id):
-        # Opening would charge the quota beyond its limit.
-        yield from end_group(state, state.reservations.group(reservation.group_id), BROKEN)
     if reservation_id in state.reservations.by_id:  # A failed relocation has ended it.
         yield ReservationOpened(reservation_id)
 

@@ -39,7 +39,7 @@ SPECS: Final = (
         category="FAILED_PRECONDITION",
         meaning="The allocation would run outside the reservation's time window.",
         message="reservation {subject} is not active",
-        remedy="allocate between the reservation's start and end times",
+        remedy="allocate once the reservation has opened, and before its end",
         variants=(
             Variant(
                 "extension_ms",
