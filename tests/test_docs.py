@@ -118,7 +118,7 @@ def test_python_examples_parse(path):
 
 
 def test_readme_example_runs(tmp_path):
-    command = [sys.executable, "-W", "error", "-c", code_blocks(README, "python")[0]]
+    command = [sys.executable, "-W", "error", "-c", code_blocks(README, "python")[1]]
     result = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
     )

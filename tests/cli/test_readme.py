@@ -13,6 +13,7 @@ import pytest
 from raftalloc.cli.output import Exit
 
 README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
+CLI = [sys.executable, "-m", "raftalloc.cli.main"]
 
 
 def code_blocks(language):
@@ -32,24 +33,24 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     monkeypatch.setenv("RAFTALLOC_FLEET_HEARTBEAT_TIMEOUT_MS", "1000")
-    up, submit, up_again, register = re.findall(
-        r"^raftalloc [^#\n]+", "".join(code_blocks("sh")), re.MULTILINE
-    )
-    program = code_blocks("python")[0]
+    up, register, run = re.findall(r"(?m)^raftalloc [^#\n]+", "".join(code_blocks("sh")))
+    # The job is replaced, because this test has no database.
+    job = [*shlex.split(run.partition(" -- ")[0])[1:], "--", "echo", "ran"]
+    program = code_blocks("python")[1]
     try:
         cli(f"{up} --any-ports")
-        cli(submit)
+        cli(register)
+        assert subprocess.check_output([*CLI, *job], text=True) == "ran\n"
         printed = subprocess.check_output([sys.executable, "-c", program], text=True)
         assert printed.startswith("granted on ")
         assert not Path("raftalloc-data").exists()
-        cli(up_again)
-        cli(register)
+        cli("raftalloc up --detach")
 
         # Once this node is lost, the timeout has also passed since the example's last heartbeat.
         cli("raftalloc node register silent cache=1 --heartbeat")
         while cli("raftalloc node show silent")["state"] != "LOST":
             time.sleep(0.1)
-        cli(submit)
+        cli("raftalloc submit cpu=1 memory=512Mi")
 
         error = cli("raftalloc submit cache=1", Exit.FAILURE)["error"]
         assert "node silent is lost" in error["message"]

@@ -20,7 +20,7 @@ PROCESSES = 40
 
 
 def test_server_refuses_no_connection(tmp_path):
-    (commands,) = (block for block in code_blocks(README, "sh") if "db_connections" in block)
+    (commands,) = (block for block in code_blocks(README, "sh") if "node register" in block)
     (program,) = (block for block in code_blocks(README, "python") if "db_connections" in block)
     up, register = commands.splitlines()
     (tmp_path / "query.py").write_text(program)

@@ -52,7 +52,7 @@ async def use(record, allocation):
 
 
 def readme(record, wait):
-    source = code_blocks(ROOT / "README.md", "python")[0]
+    source = code_blocks(ROOT / "README.md", "python")[1]
     source = source.replace('cpu=1, memory="512Mi"', f"gpu=1, wait={wait}")
     source = source.replace('print("granted on", held.node_id)', "await use(record, held)")
     exec(source, {"use": use, "record": record})
