@@ -40,6 +40,7 @@ _CPU_BOUND_PATHS = (
     "tests/analytics/",
     "tests/client/throttle/test_pacing.py",
     "tests/client/throttle/test_state.py",
+    "tests/concepts/",
     "tests/core/",
     "tests/conformance/",
     "tests/compat/test_decisions.py",

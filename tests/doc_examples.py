@@ -1,6 +1,9 @@
 """Extract the examples from the documentation."""
 
 import re
+from pathlib import Path
+
+CONCEPTS = Path(__file__).parents[1] / "docs/concepts"
 
 
 def read(path):

@@ -1,4 +1,4 @@
-"""The shell examples of the concept pages work in order against an embedded replica."""
+"""The shell examples on scheduling and quotas work in order against an embedded replica."""
 
 import re
 from pathlib import Path
@@ -6,12 +6,13 @@ from string import Template
 
 import pytest
 
-CONCEPTS = Path(__file__).parents[2] / "docs/concepts"
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = ["concepts/scheduling.md", "concepts/quotas.md", "reference/scheduling.md"]
 
 
-@pytest.mark.parametrize("page", ["scheduling.md", "quotas.md"])
+@pytest.mark.parametrize("page", PAGES)
 def test_commands_run_in_order(cli, page):
-    text, variables = (CONCEPTS / page).read_text(encoding="utf-8"), {}
+    text, variables = (DOCS / page).read_text(encoding="utf-8"), {}
     for line in "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL)).splitlines():
         command = Template(line.partition(" #")[0]).safe_substitute(variables)
         if assignment := re.fullmatch(r"(\w+)=\$\(raftalloc (.*)\)", command):

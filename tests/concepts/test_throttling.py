@@ -1,0 +1,41 @@
+"""The examples of docs/concepts/throttling.md."""
+
+from raftalloc.core.model.throttle import LimitSpec
+from raftalloc.core.throttle import fallback
+from tests.core.support.commands import quota
+from tests.core.support.harness import MINUTE, SECOND
+from tests.core.throttle.harness import ThrottleHarness, caller, rate
+
+
+def test_calls_after_the_burst_follow_at_the_rate():
+    """The limit is 1 call a second, with a burst of 3. Of 6 calls, the first 3 go at once, and the others
+    after 1, 2 and 3 seconds.
+    """
+    harness = ThrottleHarness(rate(1, burst=3))
+    starts = []
+    for second in range(4):
+        starts += [second] * harness.exhaust()
+        harness.advance(SECOND)
+    assert starts == [0, 0, 0, 1, 2, 3]
+
+
+def test_call_counts_against_its_team_and_the_provider():
+    """A provider allows 10 calls a second, and `risk` is limited to 4. If `risk` makes as many calls at once
+    as it can, it gets 4, and 6 remain for other teams.
+    """
+    harness = ThrottleHarness(rate(10))
+    harness.submit(quota("risk"), quota("audit"))
+    harness.set(rate(4), scope="quota:risk")
+    assert harness.exhaust(caller("risk-0", "risk")) == 4
+    assert harness.exhaust(caller("audit-0", "audit")) == 6
+
+
+def test_fallback_is_taken_out_of_the_limit():
+    """With 20% of 600 calls a minute set aside for 4 clients, normal operation admits 480. During an outage,
+    each of those clients may make 30 a minute.
+    """
+    limit = rate(600, MINUTE)
+    settings = {"fallback_percent": 20, "fallback_clients": 4}
+    assert ThrottleHarness(limit, **settings).exhaust() == 480
+    (share,) = fallback.share(LimitSpec((limit,), **settings))
+    assert share.amount * MINUTE / share.period_ms == 30
