@@ -1,6 +1,6 @@
 """The examples of docs/concepts/throttling.md."""
 
-from raftalloc.core.model.throttle import LimitSpec
+from raftalloc.core.model.throttling.throttle import LimitSpec
 from raftalloc.core.throttle import fallback
 from tests.core.support.commands import quota
 from tests.core.support.harness import MINUTE, SECOND
