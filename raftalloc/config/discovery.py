@@ -1,6 +1,6 @@
 """The one rule by which commands, managers and the MCP server find their allocator.
 
-See "Connect" in docs/guides/cli.md. The result never depends on whether a cluster is running,
+See docs/reference/clients.md. The result never depends on whether a cluster is running,
 so an outage cannot send a program to another allocator.
 """
 

@@ -1,4 +1,4 @@
-"""The requirements on a certificate's keys, usages and dates (docs/guides/certificates.md).
+"""The requirements on a certificate's keys, usages and dates (docs/reference/security.md).
 
 gRPC runs on BoringSSL, which accepts fewer key types than the OpenSSL behind Raft connections, and a
 failed handshake tells the rejected side nothing. Each check returns the first requirement that is not

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from datetime import timedelta
 from pathlib import Path
 
@@ -15,7 +14,10 @@ from raftalloc import (
     ResourceRequest,
     Unavailable,
 )
+from tests.doc_examples import code_blocks
 from tests.manager.fleet import START, register_fleet
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
 
 
 def test_allocate_many_returns_each_outcome_and_leaks_nothing_on_invalid_input(run, make):
@@ -212,14 +214,22 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
     run(scenario())
 
 
-@pytest.mark.parametrize("number", range(6))
+@pytest.mark.parametrize("number", range(7))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
-    page = (Path(__file__).parents[3] / "docs/guides/python.md").read_text(encoding="utf-8")
-    examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    examples = code_blocks(GUIDE, "python")
     examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
-    assert len(examples) == 6
+    assert len(examples) == 7
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     exec(examples[number], {"__name__": "__main__"})
     assert capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_python_guide_runs_the_jobs_of_one_site_in_turn(tmp_path, monkeypatch, capsys):
+    (example,) = (each for each in code_blocks(GUIDE, "python") if "def crawl" in each)
+    monkeypatch.chdir(tmp_path)
+    exec(example, {"__name__": "__main__"})
+    lines = [line for line in capsys.readouterr().out.splitlines() if "example.com" in line]
+    assert lines == ["start example.com", "end example.com"] * 2
