@@ -6,7 +6,7 @@ from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.events import Ended, Granted, NodeRegistered, Queued, Sought
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import HOUR, Harness
-from tools.bench.scheduling.week import table
+from tools.bench.scheduling.week import table, workload
 from tools.bench.scheduling.week.ledger import Attempt, Ledger
 from tools.bench.scheduling.week.simulation import Scenario
 from tools.bench.scheduling.week.workload import Task
@@ -45,3 +45,14 @@ def test_generated_ids_get_the_schedule_of_tidy_ones():
     assert figures["useful work"] > 0
     assert figures["grants above a limit"] == 0
     assert figures["largest difference from a share with tidy IDs"] == 0
+
+
+def test_delay_of_a_task_sums_its_waits_and_lost_runs():
+    (_, retried), (_, undelayed), *_ = workload.arrivals(seed=1)
+    ledger = Ledger()
+    ledger.attempts = [
+        Attempt(retried, 0, wait_ms=10, lost_ms=30),
+        Attempt(retried, 0, wait_ms=20),
+        Attempt(undelayed, 0),
+    ]
+    assert ledger.mean_delay_ms() == 30

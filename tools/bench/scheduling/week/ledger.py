@@ -34,6 +34,7 @@ class Attempt:
     start_ms: int = 0
     wait_ms: int = 0
     fitting_ms: int = 0
+    lost_ms: int = 0
     grant: events.Granted | None = None
 
 
@@ -73,6 +74,14 @@ class Ledger:
             if each.task.priority == priority and each.submit_ms <= until_ms
         ]
         return fmean(waits or [0])
+
+    def mean_delay_ms(self) -> float:
+        """Return the time that an arriving task spends waiting or on lost runs, over all its attempts."""
+        attempts = [
+            each for each in self.attempts if not (each.task.is_backlog or each.task.is_draw)
+        ]
+        tasks = {id(each.task) for each in attempts}  # A retry has the same object.
+        return sum(each.wait_ms + each.lost_ms for each in attempts) / max(len(tasks), 1)
 
     def record(self, now_ms: int, batch: Sequence[events.Event]) -> None:
         """Account for the time since the previous entry, and then for this one's events."""
@@ -143,8 +152,8 @@ class Ledger:
         attempt = self.attempts[int(end.workflow_id)]
         del self.running[attempt]
         if end.reason != events.RELEASED:
-            run_ms = self._now_ms - attempt.start_ms
-            self.lost[end.reason] += run_ms * attempt.task.demand.get("cpu", 0)
+            attempt.lost_ms = self._now_ms - attempt.start_ms
+            self.lost[end.reason] += attempt.lost_ms * attempt.task.demand.get("cpu", 0)
 
     def _is_within_limits(self, task: Task, allowance: float = 1) -> bool:
         of_type = [each.task for each in self.running if each.task.agent_type == task.agent_type]

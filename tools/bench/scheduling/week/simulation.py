@@ -52,6 +52,7 @@ class Scenario:
     agent_id: Callable[[Task], str] = workload.generated_id
     has_distant_window: bool = True
     estimate_every: int = 0
+    has_preemption: bool = True
 
 
 class Week:
@@ -70,6 +71,8 @@ class Week:
         self._apply(commands.SwitchRules(scenario.rules))
         for command in initial_commands(load_config(CONFIG, {}, embedded=True)):
             self._require(command)
+        if not scenario.has_preemption:
+            self._require(commands.SetQueue(preemption=commands.NO_PREEMPTION))
         self._series_id = self._book_nights()
         if scenario.has_distant_window:
             self._book_maintenance("postgres", 5 * DAY_MS + 10 * HOUR_MS)

@@ -43,6 +43,10 @@ def rows(scenarios: Sequence[Scenario]) -> Iterator[Row]:
     yield from _compare_windows(ledgers, without_window)
     released = run_variant(lambda each: replace(each, rules=RULES_5, agent_id=tidy_id))
     yield from _compare_rules(ledgers, released)
+    for label, value, unit in summarize(
+        run_variant(lambda each: replace(each, has_preemption=False))
+    ):
+        yield f"{label}, without preemption", value, unit
     yield from _judge_estimates([week.estimates for week in weeks])
     for scenario, new, old in zip(scenarios, ledgers, released, strict=True):
         for label, value, unit in _compare_rules([new], [old]):
@@ -69,6 +73,7 @@ def summarize(ledgers: Sequence[Ledger]) -> Iterator[Row]:
     longest_ms = mean(lambda run: max(each.wait_ms for each in run.attempts))
     yield "waiting while the request fits", fitting_ms / HOUR_MS, "h"
     yield "mean CRITICAL wait", _mean_minutes(ledgers, CRITICAL), "min"
+    yield "mean delay of a task", mean(Ledger.mean_delay_ms) / MINUTE_MS, "min"
     yield "longest wait", longest_ms / HOUR_MS, "h"
     yield "lost work", mean(lambda run: run.lost.total()) / _CORE_HOUR, "core-h"
     yield (
