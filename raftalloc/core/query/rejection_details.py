@@ -159,6 +159,7 @@ def _with_reservation(
         if (
             kind in amounts
             and booking.start_ms < end_ms
+            and not state.reservations.is_late(group.first, state.now_ms)
             and (amounts[kind].max() >= asked if is_open else amounts[kind].sum() >= excess)
             and rejection.subject in state.tenant_names(booking.agent_type)
             and may_draw(state, booking, principal, command.agent_type)

@@ -4,12 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    NO_PREEMPTION,
+    SetQueue,
+    SetQuota,
+)
 from raftalloc.core.model.events import (
     AWAITING_QUOTA,
     BROKEN,
     COMPLETED,
     Ended,
+    Preempting,
     ReservationAtRisk,
     ReservationEnded,
     ReservationOpened,
@@ -18,6 +27,7 @@ from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.rejections import QUOTA_EXCEEDED
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+from tools.support.choices import SeededRandom
 
 BOOKING = reserve("a", cpu=2, start_ms=HOUR, duration_ms=HOUR, tentative=True)
 LIMIT = quota("a", cpu=2)
@@ -89,10 +99,9 @@ def test_older_rules_and_declared_durations_still_reject(rules, duration_ms):
     assert code_of(harness.submit(BOOKING)) == QUOTA_EXCEEDED
 
 
-def test_freed_quota_goes_to_the_older_booking():
-    harness = Harness(
-        node("n", cpu=8), quota("a", cpu=4), allocate("a", cpu=2), allocate("a", cpu=2)
-    )
+@pytest.mark.parametrize("limit", [quota("a", cpu=4), quota_with("a", agent_limits=(("cpu", 4),))])
+def test_freed_quota_goes_to_the_older_booking(limit):
+    harness = Harness(node("n", cpu=8), limit, allocate("a", cpu=2), allocate("a", cpu=2))
     older = harness.submit(BOOKING).subject
     harness.submit(BOOKING)
     harness.release(1)
@@ -114,3 +123,85 @@ def test_firm_booking_still_preempts_for_its_quota():
         harness.advance_to(at_ms)
     assert harness.values(Ended, "allocation_id") == [1]
     assert harness.values(ReservationOpened, "reservation_id") == [firm]
+
+
+def test_late_booking_opens_only_once_its_victim_has_left():
+    running = allocate("a", cpu=1, priority=HIGH), allocate("a", cpu=1, priority=LOW)
+    harness = Harness(
+        node("n", cpu=8), SetQueue(preemption=LOWER_PRIORITY), LIMIT, *running, BOOKING
+    )
+    harness.advance_to(HOUR + MINUTE)
+    assert harness.events(Preempting) == []
+    harness.release(1)
+    harness.advance(2 * MINUTE)
+    steps = list(map(type, harness.events(Ended, ReservationOpened)))
+    assert steps == [Ended, Ended, ReservationOpened]
+
+
+def test_booking_awaits_the_limit_of_its_gpu_model():
+    harness = Harness(
+        node("n", ("A100", "A100")),
+        SetQuota("a", "", (("gpu:a100", 1_000),)),
+        allocate("a", gpu=1_000),
+        replace(BOOKING, demand=(("gpu", 1_000),), gpu_models=("A100",)),
+    )
+    harness.advance_to(HOUR)
+    assert harness.events(ReservationOpened) == []
+    harness.release(1)
+    assert len(harness.events(ReservationOpened)) == 1
+
+
+def test_booking_of_unlike_nodes_awaits_the_quota_of_each():
+    nodes = node("m", cpu=4), node("n", ("A100",), cpu=4)
+    running = quota("a", gpu=1_000), allocate("a", gpu=1_000)
+    harness = Harness(*nodes, *running, replace(BOOKING, demand=(), nodes=2))
+    harness.advance_to(HOUR)
+    assert harness.events(ReservationOpened) == []
+    harness.release(1)
+    assert len(harness.events(ReservationOpened)) == 2
+
+
+def late_booking(cpu):
+    harness = Harness(node("n", cpu=cpu), LIMIT, allocate("a", cpu=2), BOOKING)
+    harness.advance_to(HOUR + 20 * MINUTE)
+    return harness
+
+
+def test_late_booking_keeps_no_capacity_from_other_teams():
+    assert late_booking(cpu=4).submit(allocate("b", cpu=2, priority=LOW)).status == GRANTED
+
+
+def test_late_booking_gives_way_to_a_higher_priority():
+    harness = late_booking(cpu=2)
+    harness.submit(allocate("b", cpu=2, priority=CRITICAL, wait_ms=DAY))
+    harness.release(1)
+    assert [grant.agent_id for grant in harness.live_grants()] == ["b"]
+
+
+def test_draw_from_a_late_booking_succeeds_after_its_remedy():
+    harness = late_booking(cpu=4)
+    draw = allocate("a", cpu=2, reservation_id=2)
+    assert harness.submit(draw).rejection.field == "tentative"
+    harness.submit(quota("a", cpu=4))
+    harness.advance(MINUTE // 2)
+    assert harness.submit(draw).status == GRANTED
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_tentative_bookings_never_exceed_the_limit(seed):
+    rng = SeededRandom(seed)
+    settings = SetQueue(preemption=rng.choice([NO_PREEMPTION, LOWER_PRIORITY]))
+    harness = Harness(
+        node("m", cpu=4), node("n", cpu=rng.choice([2, 8])), quota("a", cpu=4), settings
+    )
+    state = harness.state
+    for _ in range(15):
+        shape = {"cpu": rng.choice([1, 2]), "priority": rng.choice([LOW, HIGH])}
+        window = {"start_ms": harness.now_ms + MINUTE, "duration_ms": 3 * MINUTE}
+        booking = reserve("a", **shape, **window, nodes=rng.choice([1, 2]), tentative=True)
+        job = allocate(rng.choice("aab"), **shape, wait_ms=rng.choice([0, HOUR]))
+        harness.submit(rng.choice([job, job, booking]))
+        if harness.live_grants() and rng.choice([True, False, False]):
+            harness.release(rng.choice(harness.live_grants()).allocation_id)
+        harness.advance(rng.choice([0, MINUTE // 3, MINUTE]))
+        assert state.quotas.charged(state.quotas.row("a"), state.kinds.column("cpu")) <= 4

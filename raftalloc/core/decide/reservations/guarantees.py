@@ -160,7 +160,9 @@ def _next_check_ms(state: State, reservation: Reservation) -> int:
     times = [state.notice_ms(reservation), *state.review_times_ms(reservation)]
     if reservation.event.reservation_id in state.reservations.at_risk:
         times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
-    if state.reservations.awaits_quota(reservation.event.reservation_id):
+    if state.reservations.is_late(reservation, state.now_ms):
+        times.append(state.now_ms + RETRY_MS_MIN)  # Not every way to free quota prompts a check.
+    elif state.reservations.awaits_quota(reservation.event.reservation_id):
         times.append(reservation.event.start_ms)
     return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)
 
@@ -295,14 +297,16 @@ def _build_wait(state: State, reservation: Reservation) -> CapacityAwaited:
 
 
 def _give_way(state: State, reservation: Reservation) -> CapacityAwaited | None:
-    """Return a wait with a brief hold if an open tentative reservation fits, but rivals go first.
+    """Return a wait with a brief hold if a tentative reservation has begun and fits, but rivals go first.
 
     Timers fire before the queue is served, so moving now could overtake a higher priority. A later
     check tries the move again. None means that it may proceed.
 
     A reservation that lost its supplier had a guarantee, so it does not give way.
     """
-    if not (reservation.open and tentative_supplier(state, reservation)):
+    is_late = state.reservations.is_late(reservation, state.now_ms)
+    has_begun = reservation.open or (is_late and fits_quota(state, reservation))
+    if not (has_begun and tentative_supplier(state, reservation)):
         return None
     wanted = _build_wait(state, reservation)
     placement = place_resources(state, reservation, wanted.demand, ended=None)
@@ -321,6 +325,8 @@ def _update_wait(state: State, reservation: Reservation) -> Events:
     if tentative_supplier(state, reservation):
         horizons_ms.append(FOREVER_MS)
     is_due = state.rules.capacity_waits and booking.start_ms <= state.now_ms + horizons_ms[-1]
+    if state.reservations.is_late(reservation, state.now_ms):
+        is_due = fits_quota(state, reservation)  # Without quota, it would only idle the capacity.
     # One that awaits a new node relies on its pool to add it, and competes only once it is open.
     if risk is None or not is_due or (risk.reason == AWAITING_NODE and not reservation.open):
         yield from waits.end_wait(state, booking.reservation_id)
@@ -349,8 +355,12 @@ def _preempt(state: State, reservation: Reservation) -> Events:
         return
     victims = for_reservation.select_victims(state, reservation)
     has_notified = booking.reservation_id in state.allocations.victims
-    # Before the first notice, try to move to free capacity instead.
-    if victims and not reservation.open and not has_notified:
+    if victims and state.reservations.awaits_quota(booking.reservation_id):
+        # Only `_retry_quota` may place it, and no work ends unless that lets it open.
+        if not fits_quota(state, reservation, victims):
+            return
+    elif victims and not reservation.open and not has_notified:
+        # Before the first notice, try to move to free capacity instead.
         moved = plan_move(state, reservation, booking.suppliers)
         if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
             yield moved

@@ -192,6 +192,8 @@ def _imminent_reservations(state: State) -> Iterator[Batch]:
     templates = node_templates(state)
     startup_ms = np.array([pool.startup_ms for pool in templates.pools], np.int64)
     for reservation, demand, members in work.counted(missing_nodes(state)):
+        if state.reservations.is_late(reservation, state.now_ms):
+            continue  # It lacks quota, so a new node would stand idle.
         is_due = startup_ms >= reservation.event.start_ms - state.now_ms
         pools = np.flatnonzero(is_due & (templates.members_per_node(demand) > 0))
         if len(pools):

@@ -317,6 +317,11 @@ class Reservations:
         risk = self.at_risk.get(reservation_id)
         return risk is not None and risk.reason == AWAITING_QUOTA
 
+    def is_late(self, reservation: Reservation, now_ms: int) -> bool:
+        """Return whether a reservation still awaits quota although its window has begun."""
+        booking = reservation.event
+        return booking.start_ms <= now_ms and self.awaits_quota(booking.reservation_id)
+
     def yielding_quota_to(self, reservation: Reservation) -> list[int]:
         """Return the IDs of the reservations that await quota, and get it only after this one."""
         has_quota = not self.awaits_quota(reservation.event.reservation_id)

@@ -42,6 +42,11 @@ SPECS: Final = (
         remedy="allocate once the reservation has opened, and before its end",
         variants=(
             Variant(
+                "tentative",
+                "reservation {subject} has not opened, because running work still uses its quota",
+                "release that work or raise the quota",
+            ),
+            Variant(
                 "extension_ms",
                 "cannot extend the allocation past the end of reservation {subject}",
                 "request a shorter extension",

@@ -8,6 +8,8 @@ of 3 overlap the window but not each other. The expected usage is 4 + 3, so 3 mo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from raftalloc.core import work
@@ -69,8 +71,8 @@ def check_window_quota(
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
-def fits_quota(state: State, reservation: Reservation) -> bool:
-    """Return whether an unopened reservation fits its quotas, even if no work ends early."""
+def fits_quota(state: State, reservation: Reservation, victims: Sequence[int] = ()) -> bool:
+    """Return whether all nodes of an unopened reservation fit its quotas, if only `victims` end early."""
     booking = reservation.event
     window = max(booking.start_ms, state.now_ms), reservation.until_ms
     bookings = state.reservations.bookings
@@ -79,11 +81,15 @@ def fits_quota(state: State, reservation: Reservation) -> bool:
     )
     behind = bookings.during(*window, is_behind)
     cancelled = behind._replace(amount=-behind.amount)
-    # The expected usage already includes its amounts.
-    parts = tuple((column, 0) for column in state.kinds.columns(booking.demand))
+    columns: dict[int, int] = {}
+    for member in work.counted(state.reservations.group(reservation.group_id), 5):
+        columns |= state.kinds.columns(member.event.demand)
+        columns.update(state.booked_models(member))
+    # The expected usage already includes the amounts.
+    parts = tuple((column, 0) for column in columns)
     tenant = tenant_of(state, booking.principal, booking.agent_type)
-    no_rows = np.zeros(0, np.int64)
-    return check_window_quota(state, booking, tenant, parts, window, no_rows, cancelled) is None
+    ended = np.array(victims, np.int64)
+    return check_window_quota(state, booking, tenant, parts, window, ended, cancelled) is None
 
 
 def _peak_booked(
@@ -126,6 +132,9 @@ def _agent_usage_change(
     booked = Agent(command.agent_id, tenant).bookings(state, column)
     # An open reservation has a start of 0, and is already part of the current usage.
     overlaps = (booked.start_ms > 0) & (booked.start_ms < end_ms) & (booked.end_ms > start_ms)
+    if isinstance(command, ReservationMade) and reservations.awaits_quota(command.reservation_id):
+        yielding = reservations.yielding_quota_to(reservations.by_id[command.reservation_id])
+        overlaps &= np.isin(booked.reservation_id, yielding, invert=True)
     closing = booked.reservation_id[(booked.start_ms == 0) & (booked.end_ms <= start_ms)]
     kind = state.kinds.names[column]
     undrawn = sum(
