@@ -21,7 +21,7 @@ RELEASED_RULES = {
 """The names of the rules that are on in each released version."""
 SPLIT_RULES = {
     "minimal_victims": ("minimal_victims", "single_notices"),
-    "planned_quota": ("planned_quota", "planned_topology", "distant_starts"),
+    "planned_quota": ("planned_quota", "forecast_topology", "distant_starts"),
     "bounded_holds": ("bounded_holds", "short_work_in_holds"),
     "adaptive_scaling": (
         "adaptive_scaling",
@@ -35,7 +35,7 @@ SPLIT_RULES = {
     "booking_precedence": ("booking_precedence", "later_occurrences", "cordoned_bookings"),
     "node_id_matching": ("node_id_matching", "external_bindings"),
     "strict_delegation": ("strict_delegation", "node_owners"),
-    "contested_shares": ("contested_shares", "nominal_first", "agent_turns"),
+    "contested_shares": ("contested_shares", "nominal_first", "agent_turns", "claims_in_any_order"),
     "flexible_bookings": ("bookings_move_aside", "bookings_change_in_place"),
     "prompted_searches": (
         "prompted_searches",

@@ -21,12 +21,10 @@ for*. The certain one wins if it is less than a hold's length later, and before 
 For example, at 9:00 and with holds of one hour, a certain start at 11:00 beats one hoped for at 10:30,
 but loses to one hoped for at 9:00.
 
-The rule `planned_quota` has four effects here:
+The rule `planned_quota` has two effects here:
 
 - Quota is forecast for each start time. Without the rule, only options that have quota now are planned.
-- Topology rules count only the allocations that remain at the start time.
 - An elastic gang is planned with its minimum size, in a hold or under a bounded quota.
-- The search continues beyond `SCAN_MAX` start times.
 """
 
 from __future__ import annotations
@@ -80,7 +78,7 @@ from raftalloc.core.state.queue.plans import PlanKind, PlannedStart
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
-"""Consecutive start times tried. With the rule `planned_quota`, a search goes on in doubling steps."""
+"""Consecutive start times tried. With the rule `distant_starts`, a search goes on in doubling steps."""
 MEMBERS_MAX = 1_024
 """A hold for several gangs has at most this many members."""
 NARROW_HOLD_FACTOR = 3
@@ -551,7 +549,7 @@ class _Search:
             is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
             capacity.free[np.array(rows)[is_unchanged]] = 0
         # With this rule, topology rules count only the allocations that remain at `at_ms`.
-        if state.rules.planned_topology:
+        if state.rules.forecast_topology:
             for rule in repelling_rules(demand.spec):
                 capacity.label_counts[rule.label] = self._capacity.label_counts(
                     rule.label, demand.tenant, at_ms

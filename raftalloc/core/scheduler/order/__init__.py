@@ -7,6 +7,6 @@ and `rows`:
     pairs     to two requests
     listing   to all requests, for queries
 
-`cursors` selects the request to try within a bucket. `overdue` selects the requests to protect from
-starvation, and `preemptors_first` avoids starting a request that another would preempt at once.
+`cursors` selects the request to try within a bucket. `ageing` and `overtaking` find starved requests, and
+`overdue` protects them. `preemptors_first` avoids starting a request that another would preempt at once.
 """

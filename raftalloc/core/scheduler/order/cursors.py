@@ -78,7 +78,7 @@ class BucketCursors:
     def __init__(self, state: State) -> None:
         self._state = state
         self._cursors: dict[int, _Cursor] = {}
-        self._claims = _ClaimsByTurn() if state.rules.agent_turns else ClaimsByArrival()
+        self._claims = _ClaimsByTurn() if state.rules.claims_in_any_order else ClaimsByArrival()
 
     def current(self, bucket: QueueBucket) -> int:
         """Return the ID of the bucket's next request to try."""

@@ -1,4 +1,4 @@
-"""Find the claims behind a bucket's blocked head without the rule `agent_turns`."""
+"""Find the claims behind a bucket's blocked head without the rule `claims_in_any_order`."""
 
 from __future__ import annotations
 

@@ -24,6 +24,8 @@ from raftalloc.core.columnar.columns import Column
 AgentName = tuple[str, str]
 """`(agent type, agent ID)`."""
 AgentTurn = tuple[int, int]
+HOLDINGS, LAST_SERVICE = 0, 1
+"""The indexes of the parts of a turn."""
 FIRST_TURN: AgentTurn = (0, 0)
 """The turn of an agent that holds nothing and has not been served."""
 REMEMBERED_MAX = 1_024

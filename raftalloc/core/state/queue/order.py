@@ -10,10 +10,10 @@ Requests are ordered by class, then by `KEYS`, and last by arrival. Each policy 
 
 A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. Ageing
 lifts a starved request to `OVERDUE`, one above `CRITICAL`, where arrival alone counts. `fifo` starts
-every request there.
+every request there. A requeued victim never goes before its pending preemptor.
 
-To break ties by a field of the request, add a `ByField` to `KEYS`. That changes decisions, so it
-needs a named rule before it is released.
+To break ties by a field of the request, add a `ByField` to `KEYS`. Before a release, keep it
+off under older rules, here and in the buckets, and give it bounds in `fastpath.order_bounds`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
 
 from raftalloc.core.model.events import Queued
+from raftalloc.core.state.queue.agent_turns import HOLDINGS, LAST_SERVICE
 
 _Ranks = TypeVar("_Ranks")
 _Ranks_co = TypeVar("_Ranks_co", covariant=True)
 
 
 class Requests(Protocol[_Ranks_co]):
-    """The requests to order. Each method ranks them, lowest first, or returns None if they all tie.
+    """The requests to order. Each method ranks them, lowest first, and may return None for a tie.
 
     `scheduler.order.rows` returns a column for many requests, and `scheduler.order.pairs` the
     difference between two.
@@ -80,12 +81,12 @@ def by_share(requests: Requests[_Ranks]) -> _Ranks | None:
 
 def by_agent_holdings(requests: Requests[_Ranks]) -> _Ranks | None:
     """Serve the agent that holds least first (`fairshare.agents`)."""
-    return requests.turn_part(0)
+    return requests.turn_part(HOLDINGS)
 
 
 def by_last_service(requests: Requests[_Ranks]) -> _Ranks | None:
     """Serve the agent whose last grant is oldest first."""
-    return requests.turn_part(1)
+    return requests.turn_part(LAST_SERVICE)
 
 
 KEYS: Final[tuple[Key, ...]] = (
