@@ -7,7 +7,7 @@ and could preempt for that quota.
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from raftalloc.integrations.kubernetes.model.placement_rules import DEFAULT_SCHEDULER, PodSelector
 from raftalloc.integrations.kubernetes.placement.demand import requirements
@@ -17,15 +17,24 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.requester import Requester
+    from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
+
+
+class Report(Protocol):
+    """Records an event about a lasting condition of an agent's pods."""
+
+    def __call__(
+        self, agent: str, pods: Sequence[Pod], reason: str, message: str, *, warning: bool
+    ) -> None: ...
 
 
 class Prerequisites:
     """Each check reports what an agent's pods lack, and has the agent reconciled once it appears."""
 
-    def __init__(self, view: View, requester: Requester) -> None:
+    def __init__(self, view: View, queue: WorkQueue, report: Report) -> None:
         self._view = view
-        self._requester = requester
+        self._queue = queue
+        self._report = report
         self._lacking_volumes: dict[str, Sequence[Pod]] = {}
         self._lacking_peers: dict[str, PodSelector] = {}
         view.volumes.claims.subscribe(self._on_volume)
@@ -36,7 +45,7 @@ class Prerequisites:
     def lacks_volume(self, agent: str, pods: Sequence[Pod]) -> bool:
         if problem := self._view.volumes.find_problem(pods):
             self._lacking_volumes[agent] = pods
-            self._requester.report(agent, pods, "WaitingForVolume", problem, warning=True)
+            self._report(agent, pods, "WaitingForVolume", problem, warning=True)
         return bool(problem)
 
     def lacks_peer(self, agent: str, pods: Sequence[Pod]) -> bool:
@@ -48,7 +57,7 @@ class Prerequisites:
             if not any(selector.matches(pod.namespace, pod.labels) for pod in candidates):
                 self._lacking_peers[agent] = selector
                 message = "No pod matches the labelSelector of the required podAffinity; create one"
-                self._requester.report(agent, pods, "WaitingForPeer", message, warning=True)
+                self._report(agent, pods, "WaitingForPeer", message, warning=True)
                 return True
         return False
 
@@ -68,4 +77,4 @@ class Prerequisites:
 
     def _wake(self, agent: str) -> None:
         self.forget(agent)
-        self._requester.queue.add(agent)
+        self._queue.add(agent)

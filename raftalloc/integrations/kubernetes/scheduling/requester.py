@@ -102,7 +102,7 @@ class Requester:
         self.handover = Handover(view, recorder, headroom, supervisor.victims, self.resubmit)
         self.victims = supervisor.victims
         self.waits = WaitReporter(view, recorder, self.handover)
-        self.prerequisites = Prerequisites(view, self)
+        self.prerequisites = Prerequisites(view, queue, self.report)
         self.tracking = Tracking(view)
         self._view = view
         self._members = members
