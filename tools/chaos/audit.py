@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from typing import TYPE_CHECKING
+import time
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo import collect
 from raftalloc.core.state.root import RULES_VERSION
@@ -15,13 +16,15 @@ from tools.chaos.polling import lasting_problem
 from tools.chaos.report import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from tools.chaos.cluster import ChaosCluster
     from tools.chaos.history import History
     from tools.chaos.log_copy import LogCopy
     from tools.chaos.plan import Plan
     from tools.chaos.workload import Workload
+
+PROGRESS_SECONDS: Final = 10.0
 
 
 async def inspect_replicas(
@@ -70,9 +73,28 @@ async def inspect_replicas(
     return violations
 
 
-def check_history(history: History) -> tuple[list[Violation], dict[str, int]]:
+def with_progress(
+    log: Iterable[checks.Entry],
+    total: int,
+    say: Callable[[str], None],
+    clock: Callable[[], float] = time.monotonic,
+) -> Iterator[checks.Entry]:
+    """Yield the entries, and report periodically how many of `total` have been checked."""
+    reported_at = clock()
+    for done, entry in enumerate(log, 1):
+        yield entry
+        if (now := clock()) >= reported_at + PROGRESS_SECONDS:
+            say(f"checked {done:,} of {total:,} log entries ({done / total:.0%})")
+            reported_at = now
+    say("matching the acknowledged writes with the log")
+
+
+def check_history(
+    history: History, say: Callable[[str], None]
+) -> tuple[list[Violation], dict[str, int]]:
     """Return the violations, and the number of observations that each check had."""
-    violations = checks.check_history(history, checks.read_log(history))
+    log = with_progress(checks.read_log(history), history.count("blocks"), say)
+    violations = checks.check_history(history, log)
     return violations, {
         "grants": history.count("writes", "kind = 'Granted'"),
         "releases": history.count("writes", "kind = 'Released'"),

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
     from tools.chaos.history import History
 
 _END: Final = 1 << 62
+_CHANGES: Final = (ev.Granted, ev.Resized, ev.Ended)
+"""The events that change an allocation's amounts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +126,7 @@ class Writes(Check):
         SELECT * FROM writes AS w WHERE NOT EXISTS (
             SELECT 1 FROM effects AS e WHERE e.kind = w.kind AND e.subject = w.subject
             AND w.token IN (0, e.token) AND e.log_index <= w.log_index
-            AND (e.log_index > w.floor OR w.kind IN ('Migrating', 'NodeStateChanged')))
+            AND e.log_index > iif(w.kind IN ('Migrating', 'NodeStateChanged'), -1, w.floor))
         LIMIT 100"""
     _REPEATED: Final = """
         SELECT kind, subject, max(log_index) FROM effects WHERE kind IN ('Command', 'Granted')
@@ -151,7 +153,7 @@ class Writes(Check):
 
     def finish(self) -> None:
         query = self._history.query
-        query("CREATE INDEX effects_by_subject ON effects (kind, subject)")
+        query("CREATE INDEX effects_by_subject ON effects (kind, subject, log_index, token)")
         for kind, subject, token, floor, index in query(self._LOST):
             message = f"{kind} {subject} (token {token}) is not in entries {floor + 1} to {index}"
             self.report("lost", index, message)
@@ -168,14 +170,16 @@ class Reads(Check):
         super().__init__()
         self._reads = deque(history.query("SELECT * FROM reads ORDER BY log_index"))
         self._memory: dict[int, int] = {}
+        self._memory_total = 0
 
     def observe(self, entry: Entry) -> None:
         self._compare(entry.index)
         for event in entry.events:
-            if isinstance(event, ev.Granted | ev.Resized):
-                self._memory[event.allocation_id] = dict(event.demand).get("memory", 0)
-            elif isinstance(event, ev.Ended):
-                self._memory.pop(event.allocation_id, None)
+            if isinstance(event, _CHANGES):
+                self._memory_total -= self._memory.pop(event.allocation_id, 0)
+                if not isinstance(event, ev.Ended):
+                    self._memory[event.allocation_id] = dict(event.demand).get("memory", 0)
+                    self._memory_total += self._memory[event.allocation_id]
 
     def finish(self) -> None:
         self._compare(_END)
@@ -186,7 +190,7 @@ class Reads(Check):
             if index < floor:
                 message = f"a read that began after index {floor} was acknowledged saw {index}"
                 self.report("stale_read", index, message, replica)
-            if seen != (expected := [len(self._memory), sum(self._memory.values())]):
+            if seen != (expected := [len(self._memory), self._memory_total]):
                 message = f"a read saw [allocations, memory] = {seen}, and the log says {expected}"
                 self.report("wrong_read", index, message, replica)
 
@@ -202,6 +206,7 @@ class Rollups(Check):
         super().__init__()
         self._answers = deque(history.query("SELECT * FROM rollups ORDER BY until_ms"))
         self._charged: dict[int, ev.Granted] = {}
+        self._replacement_ids: set[int] = set()
         self._provider_parts: dict[int, set[tuple[tuple[str, int], str]]] = {}
         self._shares_providers = False
         self._grants: Counter[str] = Counter()
@@ -234,9 +239,11 @@ class Rollups(Check):
 
     def _track_sharing(self, event: ev.Event, at_ms: int) -> None:
         """Record provider amounts, and charge anew the replacements whose sharing an event changes."""
-        if not isinstance(event, ev.Granted | ev.Resized | ev.Ended | ev.RulesSwitched):
+        if not isinstance(event, (*_CHANGES, ev.RulesSwitched)):
             return
-        replacements = [grant for grant in self._charged.values() if grant.replaces]
+        replacements = [self._charged[each] for each in self._replacement_ids]
+        if not isinstance(event, ev.RulesSwitched):
+            replacements = [each for each in replacements if each.replaces == event.allocation_id]
         for grant in replacements:
             self._post(grant, at_ms, -1)
         if isinstance(event, ev.RulesSwitched):
@@ -281,8 +288,11 @@ class Rollups(Check):
     def _post(self, grant: ev.Granted, at_ms: int, sign: int) -> None:
         if sign > 0:
             self._charged[grant.allocation_id] = grant
+            if grant.replaces:
+                self._replacement_ids.add(grant.allocation_id)
         else:
             del self._charged[grant.allocation_id]
+            self._replacement_ids.discard(grant.allocation_id)
         for kind, amount in self._charged_demand(grant):
             key = f"{grant.agent_type}/{kind}"
             self._levels[key] += sign * amount
@@ -324,11 +334,22 @@ class Capacity(Check):
         self.violations = [Violation(**asdict(each)) for each in self._ledger.violations]
 
     def _apply(self, entry: Entry, event: ev.Event) -> None:
+        # Grants and ends are most of the log, so they skip the round trip through JSON.
         if isinstance(event, ev.Granted):
             self._live[event.allocation_id] = event
+            detail = {
+                "allocation_id": event.allocation_id,
+                "agent_type": event.agent_type,
+                "node_id": event.node_id,
+                "demand": dict(event.demand),
+                "suppliers": list(event.suppliers),
+                "devices": dict(event.devices),
+            }
         elif isinstance(event, ev.Ended):
             self._live.pop(event.allocation_id, None)
-        detail = json.loads(detail_json(event))
+            detail = {"allocation_id": event.allocation_id}
+        else:
+            detail = json.loads(detail_json(event))
         self._ledger.apply(ParsedEvent(entry.index, 0, type(event).__name__, detail))
 
 

@@ -76,7 +76,7 @@ async def run(
                 report.add([Violation(check, "", 0, str(error)), *calls.violations])
                 return
         say("checking the history")
-        violations, counts = await asyncio.to_thread(audit.check_history, history)
+        violations, counts = await asyncio.to_thread(audit.check_history, history, say)
     report.add([*calls.violations, *violations])
     report.checks = {**counts, "replicas": plan.replicas}
 

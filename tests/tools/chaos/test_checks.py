@@ -23,6 +23,8 @@ BOOKING = ev.ReservationMade(
     9, "lab_01", "lab", "w", "lab", 1, SIZE, "n", ("n", "n"), (), start_ms=400, end_ms=900
 )
 ANSWERED = ev.Answered(1, 1, "", 0, 0, 0, 0, 0)
+NOTICE = ev.Preempting(3, 9, 900, "lab_01", "job3", "n")
+SPARED = ev.Spared(3, "lab_01", "job3", "n")
 
 
 def grant(number: int, **changes) -> ev.Granted:
@@ -122,6 +124,10 @@ CASES = {
         {5: [ended(2), ev.ReservationEnded(9, ev.BROKEN, "", "")]},
     ),
     "other work takes a reservation": ("guarantee", {**UNOBSERVED, 4: [*LOG[4], grant(3)]}),
+    "spared work takes a reservation": (
+        "guarantee",
+        {**UNOBSERVED, 4: [*LOG[4], grant(3), NOTICE, SPARED]},
+    ),
     "an open reservation refuses": ("guarantee", {"refused_draws": [(5, 4, 9, "NO_CAPACITY")]}),
     "an outsider enters a pool": (
         "isolation",
@@ -139,6 +145,11 @@ CASES = {
 
 def test_a_correct_history_passes():
     assert failed_checks({}) == set()
+
+
+def test_draws_and_preempted_work_may_use_a_reservations_capacity():
+    assert failed_checks({**UNOBSERVED, 4: [*LOG[4], grant(3, reservation_id=9)]}) == set()
+    assert failed_checks({**UNOBSERVED, 4: [*LOG[4], grant(3), NOTICE]}) == set()
 
 
 def test_work_that_ended_without_a_leader_is_charged_until_its_end():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -136,15 +136,37 @@ class GuaranteeOracle:
         self._open: set[int] = set()
         self._under_notice: set[int] = set()
         self._capacity: dict[str, dict[str, int]] = {}
+        self._used: dict[str, Counter[tuple[int, str]]] = defaultdict(Counter)
+        """The amounts of each node's grants that have no notice, by (reservation ID or 0, kind)."""
 
     def observe(self, event: ev.Event, at_ms: int) -> None:
+        if isinstance(event, (ev.Granted, ev.Resized, ev.Ended, ev.Preempting, ev.Spared)):
+            self._add_use(event.allocation_id, -1)
+            self._see_allocation(event)
+            self._add_use(event.allocation_id, 1)
+            if isinstance(event, ev.Granted):
+                self._check_in_service(event)
+        elif isinstance(event, ev.NodeRegistered):
+            self._capacity[event.node_id] = dict(event.capacity)
+        else:
+            self._see_reservation(event, at_ms)
+
+    def _add_use(self, allocation_id: int, sign: int) -> None:
+        grant = self.grants.get(allocation_id)
+        if grant is None or allocation_id in self._under_notice:
+            return
+        used = self._used[grant.node_id]
+        for kind, amount in grant.demand:
+            key = grant.reservation_id, kind
+            used[key] += sign * amount
+            if not used[key]:
+                del used[key]
+
+    def _see_allocation(self, event: ev.Event) -> None:
         match event:
-            case ev.NodeRegistered():
-                self._capacity[event.node_id] = dict(event.capacity)
             case ev.Granted():
                 self.grants[event.allocation_id] = event
                 self._counts["drawn"] += bool(event.reservation_id)
-                self._check_in_service(event)
             case ev.Resized():
                 grant = self.grants[event.allocation_id]
                 self.grants[event.allocation_id] = replace(grant, demand=event.demand)
@@ -154,8 +176,6 @@ class GuaranteeOracle:
                 self._under_notice.add(event.allocation_id)
             case ev.Spared():
                 self._under_notice.discard(event.allocation_id)
-            case _:
-                self._see_reservation(event, at_ms)
 
     def _see_reservation(self, event: ev.Event, at_ms: int) -> None:
         match event:
@@ -199,12 +219,11 @@ class GuaranteeOracle:
                 raise Violation("guarantee", f"{reservation_id} misses an edge of its window")
             if is_open and booking.node_id and not booking.maintenance:
                 taken.setdefault(booking.node_id, Counter()).update(dict(booking.demand))
-        for allocation_id, grant in self.grants.items() if taken else ():
-            if grant.node_id in taken and allocation_id not in self._under_notice:
-                booking = self.bookings.get(grant.reservation_id)
-                if booking is None or booking.node_id != grant.node_id:
-                    taken[grant.node_id].update(dict(grant.demand))
         for node_id, amounts in taken.items():
+            for (reservation_id, kind), amount in self._used[node_id].items():
+                source = self.bookings.get(reservation_id)
+                if source is None or source.node_id != node_id:
+                    amounts[kind] += amount
             for kind, amount in amounts.items():
                 # Providers supply the kinds that the node lacks.
                 if amount > self._capacity[node_id].get(kind, amount):
