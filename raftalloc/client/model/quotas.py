@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
 KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
+_KUBERNETES_KIND: Final = re.compile(r"cpu\.pods|memory\.hugepages-.+|cpu\..*_.+")
+"""The Kubernetes controller's kinds for pod slots, huge pages and extended resources (DOMAIN_NAME)."""
 _TABLE_TYPES: Final = (FieldType.AMOUNTS, FieldType.BUDGETS, FieldType.ADJUSTMENTS)
 _TABLES: Final = ("limits", *(spec.key for spec in FIELDS if spec.type in _TABLE_TYPES))
 ENFORCEMENTS: Final = ("strict", "soft")
@@ -171,15 +174,22 @@ def subtype_warnings(quota: quotas_pb2.QuotaNode, offered: Collection[str]) -> I
     """Describe the limits that a request can avoid by naming an offered subtype of their kind."""
     allowance = quota.allowance
     limited = {*quota.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
+    substitutes = _without_kubernetes_kinds(offered)
     for kind in sorted(limited):
         uncovered = [
-            each for each in offered if each.startswith(f"{kind}.") and each not in limited
+            each for each in substitutes if each.startswith(f"{kind}.") and each not in limited
         ]
         if uncovered:
             yield (
                 f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}; "
                 "set a limit on each subtype"
             )
+
+
+def _without_kubernetes_kinds(offered: Collection[str]) -> Collection[str]:
+    if "cpu.pods" not in offered:  # Every Kubernetes node has it.
+        return offered
+    return [kind for kind in offered if not _KUBERNETES_KIND.fullmatch(kind)]
 
 
 def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:
