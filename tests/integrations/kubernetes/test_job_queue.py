@@ -235,6 +235,10 @@ def test_no_victim_leaves_unless_the_budget_allows_all(site, minimum, cpu):
     )
     assert "the disruption budget keep allows 1" in events[0]["message"]
     assert not terminating(site)
+    # After one success, a single victim would do, and the budget's lagging status would let it go.
+    budget = f"apis/policy/v1/namespaces/{site.namespace}/poddisruptionbudgets/keep"
+    site.plane.patch(budget, {"spec": {"minAvailable": 3}})
+    eventually(lambda: site.plane.get(budget)["status"]["disruptionsAllowed"] == 0)
     for name in names:
         site.set_phase(name, "Succeeded")
     eventually(lambda: has_condition(site, "train", "Complete"))

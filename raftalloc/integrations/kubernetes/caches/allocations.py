@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2
@@ -30,7 +31,7 @@ _RECONNECT_SECONDS: Final = 2.0
 class AllocationCache:
     """The allocations and pending requests that this principal has in the cluster's workflow.
 
-    Events are not interpreted. Each only names an ID, whose current value is then read. `add` and
+    An event only names an ID, whose current value is then read. `add` and
     `end` apply the controller's own calls at once, ahead of their events.
 
     Attributes:
@@ -49,6 +50,8 @@ class AllocationCache:
         """By the kind of agent: "pod" or "group"."""
         self._forgotten: set[int] = set()
         """The IDs that this controller ended, until no read in flight can still return them."""
+        self._noticed_at: dict[int, int] = {}
+        """The log index at which the watch or a load has found each victim's notice, by ID."""
         self.inherited: set[int] = set()
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
@@ -71,6 +74,14 @@ class AllocationCache:
 
     def victims(self, preemptor: int) -> list[Allocation]:
         return self._collect(self._by_preemptor.get(preemptor, ()))
+
+    def has_fellow_victims(self, victim: Allocation) -> bool:
+        """Return whether the copy has all the victims that were chosen together with this one.
+
+        Any read can be ahead of the watch, so the watch must have passed the victim's notice.
+        """
+        is_known = victim.id in self._by_preemptor.get(victim.preemptor_id, ())
+        return is_known and self._noticed_at.get(victim.id, math.inf) <= self._index
 
     def victims_of(self, agent: str) -> list[Allocation]:
         return [victim for request in self.of(agent) for victim in self.victims(request.id)]
@@ -143,6 +154,8 @@ class AllocationCache:
         for allocation_id, allocation in current.items():
             if allocation.fencing_token and allocation_id not in known_ids:
                 self.inherited.add(allocation_id)
+            if allocation.state == Allocation.STATE_PREEMPTING:
+                self._noticed_at[allocation_id] = identity.index
             self._store(allocation_id, allocation)
         return identity.index
 
@@ -153,6 +166,11 @@ class AllocationCache:
         allocations = []
         for start in range(0, len(ids), _IDS_MAX):
             allocations += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
+        for event in response.events:
+            if event.type == "Preempting":
+                self._noticed_at[event.subject] = event.index
+            elif event.type == "Spared":
+                self._noticed_at.pop(event.subject, None)
         for allocation_id, allocation in zip(ids, allocations, strict=True):
             is_kept = allocation and self._is_ours(allocation)
             self._store(allocation_id, allocation if is_kept else None)
@@ -191,6 +209,7 @@ class AllocationCache:
             new = None
         if new is None:
             self.inherited.discard(allocation_id)
+            self._noticed_at.pop(allocation_id, None)
         else:
             # A copy, because a part of a response keeps all of it in memory.
             new = Allocation.FromString(new.SerializeToString())

@@ -61,8 +61,10 @@ class VictimReview:
         # where `preemptor_id` names no request.
         if self._view.pins_pods or allocation.preemptor_id <= 0:
             return True
+        if not self._view.allocations.has_fellow_victims(allocation):
+            return False  # A budget may allow each of them alone.
         cached_victims = self._view.allocations.victims(allocation.preemptor_id)
-        victims = {victim.id: victim for victim in (*cached_victims, allocation)}
+        victims = {victim.id: victim for victim in cached_victims}
         key = frozenset(victims)
         if key not in self._reviews:
             self._reviews[key] = asyncio.create_task(self._review(victims, allocation.preemptor_id))
