@@ -49,6 +49,11 @@ def pod(app, *args, **options):
     return f"{CORE}/pods", body
 
 
+def waiting_status(reason, key="containerStatuses"):
+    """Return the status in which a kubelet reports a container that has not started."""
+    return {key: [{"name": "main", "state": {"waiting": {"reason": reason}}}]}
+
+
 def named(path, name, **spec):
     return path, {"metadata": {"name": name}, "spec": spec}
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
-from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH, PRIORITY_LOW, PRIORITY_MEDIUM, Allocation
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
@@ -24,12 +24,13 @@ from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.placement.handover import Approval
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.placement.requests import build_request
+from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.scheduling import discovery, groups
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.workloads import sampling
 from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 from raftalloc.integrations.kubernetes.writes import pod_actions
-from tests.integrations.kubernetes.manifests import MOUNT, NO_PEER
+from tests.integrations.kubernetes.manifests import MOUNT, NO_PEER, waiting_status
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container, node_body
 
@@ -83,7 +84,9 @@ class Controller:
         self.view.jobs.cache.store(f"team/{name}", job)
         return job
 
-    def add_pod(self, name, job, allocation=None, *, phase="Running", index="", cpu=1, **spec):
+    def add_pod(
+        self, name, job, allocation=None, *, phase="Running", status=None, index="", cpu=1, **spec
+    ):
         """Add a pod that is bound if it has an allocation, and gated otherwise."""
         notes = job.membership["annotations"] | {"batch.kubernetes.io/job-completion-index": index}
         if allocation:
@@ -98,7 +101,7 @@ class Controller:
         body = {
             "metadata": metadata(name, **more),
             "spec": {"containers": [container(cpu=cpu)], **spec},
-            "status": {"phase": phase},
+            "status": {"phase": phase, **(status or {})},
         }
         pod = self.view.project_pod(body)
         self.view.pods.store(pod.key, pod)
@@ -502,3 +505,80 @@ def test_pods_are_pinned_to_the_granted_node_until_rules_3(controller):
     view.client.admin.status.return_value = SimpleNamespace(rules_version=3)
     controller.run(view.check_rules())
     assert not view.pins_pods
+
+
+@pytest.mark.parametrize("key", ["containerStatuses", "initContainerStatuses"])
+@pytest.mark.parametrize("reason", ["ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"])
+def test_only_a_lasting_image_error_requeues_a_job_by_default(controller, key, reason):
+    job = controller.add_job()
+    (allocation,) = controller.grant(job, 1)
+    for current, seconds in (("PodInitializing", 3_600), ("ErrImagePull", BIND_SECONDS - 1)):
+        controller.add_pod("pod", job, allocation, status=waiting_status(current, key))
+        controller.serve(job)
+        controller.serve(job, after=seconds)
+    assert "Requeued" not in controller.events
+    controller.add_pod("pod", job, allocation, status=waiting_status(reason, key))
+    controller.serve(job, after=1)
+    assert "Requeued" in controller.events
+    ((_, patch),) = controller.patches
+    assert patch["metadata"]["annotations"][naming.FAILED_START_ANNOTATION]
+
+
+def test_ready_timeout_also_applies_to_an_image_error(controller):
+    parts = controller.view, controller.members, controller.requester, controller.requeuer
+    controller.groups = groups.GroupScheduler(*parts, ready_timeout=600)
+    job = controller.add_job()
+    controller.add_pod("pod", job, *controller.grant(job, 1), status=waiting_status("ErrImagePull"))
+    controller.serve(job)
+    controller.serve(job, after=599)
+    assert "Requeued" not in controller.events
+    controller.serve(job, after=1)
+    assert "Requeued" in controller.events
+
+
+def test_sweep_with_a_failed_start_requests_no_further_pod_until_that_is_cleared(controller):
+    size = {"parallelism": 2, "completions": 9}
+    job = controller.add_job(notes={naming.FAILED_START_ANNOTATION: "true"}, **size)
+    controller.add_pod("first", job, *controller.grant(job, 1))
+    second = controller.add_pod("second", job)
+    controller.serve(job)
+    assert controller.groups.may_request_alone(second) is False
+    controller.serve(controller.add_job(**size))
+    assert controller.groups.may_request_alone(second)
+
+
+def test_victims_are_reviewed_only_once_the_watch_has_delivered_them_all(controller):
+    view, job = controller.view, controller.add_job(parallelism=2, completions=9)
+    victims = controller.grant(job, 2)
+    pods = [controller.add_pod(f"pod-{each.id}", job, each) for each in victims]
+    for victim in victims:
+        victim.MergeFrom(Allocation(state=Allocation.STATE_PREEMPTING, preemptor_id=7))
+    first, second = victims
+    find_blocked = AsyncMock(return_value={})
+    review = VictimReview(view, Mock(find_blocked=find_blocked))
+
+    def deliver(event_type, victim, *, index, progress):
+        view.client.allocator.get_many.return_value = [victim]
+        event = {"type": event_type, "subject": victim.id, "index": index}
+        response = events_pb2.WatchResponse(events=[event], index=progress)
+        controller.run(view.allocations._apply(response))
+
+    assert not controller.run(review.should_evict(first))
+    deliver("Resized", first, index=2, progress=2)  # Its read already shows the notice.
+    assert not controller.run(review.should_evict(first))
+    deliver("Preempting", first, index=3, progress=2)
+    assert not controller.run(review.should_evict(first))
+    deliver("Preempting", second, index=3, progress=3)
+    assert controller.run(review.should_evict(first))
+    find_blocked.assert_awaited_once_with(pods)
+
+
+@pytest.mark.parametrize(
+    ("name", "has_rank"), [("services.a.b.raftalloc.io", False), ("urgent.raftalloc.io", True)]
+)
+def test_class_of_the_chart_gives_a_tenant_no_rank(controller, name, has_rank):
+    job = controller.add_job()
+    controller.add_pod("pod", job, priorityClassName=name, priority=1_000_000_000)
+    controller.serve(job)
+    assert (controller.request.priority != PRIORITY_MEDIUM) == has_rank
+    assert bool(controller.request.terms.subpriority) == has_rank

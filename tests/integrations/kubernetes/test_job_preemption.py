@@ -15,7 +15,7 @@ from tests.integrations.kubernetes.jobs import (
     set_quota_owner,
     terminating,
 )
-from tests.integrations.kubernetes.manifests import spread
+from tests.integrations.kubernetes.manifests import spread, waiting_status
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import eventually
 
@@ -117,6 +117,25 @@ def test_job_that_fails_to_start_returns_its_quota_and_does_not_preempt_again(si
     site.add_pod("later")
     site.await_event("later", "Queued")
     assert [state for _, state in site.states()] == [LIVE, WAITING, WAITING]
+
+
+@pytest.mark.parametrize("order", [("healthy", "broken"), ("broken", "healthy")], ids="-".join)
+def test_job_without_its_image_gives_way_and_does_not_preempt_afterwards(site, order):
+    site.add_node()
+    cli(site.system, f"quota set {site.namespace} cpu=1")
+    for name in order:
+        queue_job(site, name, 1, pod=URGENT if name == "broken" else {})
+        eventually(site.placed)
+    eventually(lambda: site.remove(*terminating(site)) or running_jobs(site) == {"broken"})
+    (pod,) = site.placed()
+    status = waiting_status("ImagePullBackOff")
+    site.plane.patch(f"{site.path}/pods/{pod}/status", {"status": status})
+    assert "could not pull its image" in site.await_event("broken", "Requeued")
+    await_replacement(site, "healthy")
+    preemptions = site.logged("Preempting")
+    site.await_event("broken", "NotPreempting")
+    eventually(lambda: [state for _, state in site.states()] == [WAITING, LIVE])
+    assert site.logged("Preempting") == preemptions
 
 
 def test_label_does_not_protect_the_quota_of_a_job_that_never_waited(site):

@@ -54,7 +54,7 @@ def kubernetes(
             metavar="DURATION",
             parser=seconds_parser(1.0),
             help="Time after which a Job is requeued if too few of its bound pods have become ready. "
-            "Default: never.",
+            "Default: only if they cannot pull an image, after --bind-timeout.",
         ),
     ] = None,
     headroom: Annotated[

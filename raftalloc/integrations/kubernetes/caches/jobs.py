@@ -231,6 +231,7 @@ class Jobs:
                 labels=sample.labels,
                 requests=sample.requests,
                 priority=sample.priority,
+                has_chart_class=sample.has_chart_class,
             )
         return pod
 

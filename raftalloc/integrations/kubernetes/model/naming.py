@@ -33,7 +33,7 @@ JOB_FINALIZER: Final = "batch.kubernetes.io/job-tracking"
 LABELLED_ANNOTATION: Final = f"{DOMAIN}had-priority"
 """On a Job that has waited with the priority label."""
 FAILED_START_ANNOTATION: Final = f"{DOMAIN}failed-start"
-"""On a Job that has preempted and then failed to start, and so does not preempt again."""
+"""On a Job that does not preempt, because it lacked an image or failed to start after a preemption."""
 QUEUED_ANNOTATION: Final = f"{DOMAIN}queued-after"
 ALLOCATION_ANNOTATION: Final = f"{DOMAIN}allocation-id"
 TOKEN_ANNOTATION: Final = f"{DOMAIN}fencing-token"
@@ -49,6 +49,8 @@ CORDON_ATTRIBUTE: Final = node_layers.CORDON_ATTRIBUTE
 POD_NAME_MAX: Final = 140
 """A longer pod name is cut short in the agent ID, which is limited to 256 bytes."""
 _AGENT: Final = re.compile(r"(pod|group)/([a-z0-9-]+)/([A-Za-z0-9][\w.-]*)/([\w-]+)", re.ASCII)
+CHART_CLASS: Final = re.compile(r"services\..+\.raftalloc\.io")
+"""The name of the PriorityClass that a release of the chart creates for its own pods."""
 
 
 class Subject(NamedTuple):

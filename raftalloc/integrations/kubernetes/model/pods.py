@@ -63,6 +63,7 @@ _OTHER_ANNOTATIONS: Final = (
 """The pod annotations in raftalloc's domain that do not request a resource."""
 _WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _CLOCK_SKEW_SECONDS: Final = 5
+_IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +88,6 @@ class Gated:
     affinity_terms: list[Object]
     tolerations: tuple[Toleration, ...]
     gpu_resource: str
-    priority: types_pb2.Priority.ValueType
     may_preempt: bool
     preferred_terms: list[Object]
     has_constraints: bool
@@ -139,7 +139,8 @@ class Pod:
         scheduler: The name of its scheduler.
         unschedulable: The scheduler's reason for giving the ungated pod no node, or "".
         requests: The effective requests without rounding, in thousandths by Kubernetes resource.
-        priority: The value of its PriorityClass.
+        priority: The value of its PriorityClass, by which kube-scheduler preempts. See also `rank`.
+        has_chart_class: Whether it names the PriorityClass of raftalloc's own pods.
         nominated: The node on which kube-scheduler is preempting for it, or "".
         repels: The pods that its required anti-affinity keeps away.
         deletion: The times of its termination, or None if it is not being deleted.
@@ -147,6 +148,7 @@ class Pod:
         duration_ms: The duration that its annotation requests, or 0.
         is_untracked: Whether its Job would not count its end, because it lacks the Job's finalizer.
         has_been_ready: Whether it is a group member that is ready, or was before.
+        lacks_image: Whether it is a group member whose node has failed to get one of its images.
     """
 
     namespace: str
@@ -170,6 +172,7 @@ class Pod:
     has_succeeded: bool
     requests: Mapping[str, int]
     priority: int
+    has_chart_class: bool
     nominated: str
     repels: tuple[placement_rules.PodSelector, ...]
     labels: Mapping[str, str]
@@ -178,11 +181,17 @@ class Pod:
     duration_ms: int
     is_untracked: bool
     has_been_ready: bool
+    lacks_image: bool
 
     @property
     def key(self) -> str:
         """The pod's key in the cache."""
         return f"{self.namespace}/{self.name}"
+
+    @property
+    def rank(self) -> int:
+        """Its priority value in raftalloc. Any pod can name the chart's class, so that counts as 0."""
+        return 0 if self.has_chart_class else self.priority
 
     @property
     def is_deleting(self) -> bool:
@@ -298,6 +307,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         has_succeeded=phase == "Succeeded",
         requests=requests,
         priority=spec.get("priority", 0),
+        has_chart_class=bool(naming.CHART_CLASS.fullmatch(spec.get("priorityClassName", ""))),
         nominated="" if node else status.get("nominatedNodeName", ""),
         repels=placement_rules.related_pods(namespace, spec, "podAntiAffinity"),
         labels=labels,
@@ -306,6 +316,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         duration_ms=duration_ms,
         is_untracked=bool(group) and _is_untracked(metadata, phase),
         has_been_ready=bool(group and node) and _has_been_ready(uid, status, known),
+        lacks_image=bool(group) and _lacks_image(status),
     )
 
 
@@ -347,6 +358,12 @@ def _has_been_ready(uid: str, status: Object, known: Pod | None) -> bool:
     started_at = parse_time(status.get("startTime", ""))
     changed_at = parse_time(ready.get("lastTransitionTime") or "")
     return 0 < started_at < changed_at - _CLOCK_SKEW_SECONDS
+
+
+def _lacks_image(status: Object) -> bool:
+    containers = (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ()))
+    waits = (container.get("state", {}).get("waiting", {}) for container in containers)
+    return any(wait.get("reason") in _IMAGE_ERRORS for wait in waits)
 
 
 def _remembered_membership(uid: str, known: Pod | None) -> dict[str, str]:
@@ -472,7 +489,6 @@ def _project_gated(
         affinity_terms=terms,
         tolerations=parse_tolerations(spec.get("tolerations", ())),
         gpu_resource=next((name for name in GPU_RESOURCES if requests.get(name)), ""),
-        priority=priority_class(spec.get("priority", 0)),
         may_preempt=spec.get("preemptionPolicy") != "Never",
         preferred_terms=affinity.get(placement_rules.PREFERRED, []),
         has_constraints=placement_rules.has_constraints(spec),
@@ -502,9 +518,7 @@ def subpriority(value: int) -> int:
 
 def with_priority(pod: Pod, value: int, *, may_preempt: bool) -> Pod:
     """Apply a PriorityClass to a gated pod, as the API server does when it creates one."""
-    gated = pod.gated and replace(
-        pod.gated, priority=priority_class(value), may_preempt=may_preempt
-    )
+    gated = pod.gated and replace(pod.gated, may_preempt=may_preempt)
     return replace(pod, gated=gated, priority=value)
 
 

@@ -15,7 +15,7 @@ from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Priority, Terms
 from raftalloc.core.model.scheduling.placement_spec import ROLES_MAX
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.node_filter import translate_tolerations
-from raftalloc.integrations.kubernetes.model.pods import with_priority
+from raftalloc.integrations.kubernetes.model.pods import priority_class, with_priority
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
@@ -182,7 +182,7 @@ def _to_role(pods: Sequence[Pod], cluster: str, taints: Iterable[Taint]) -> Term
 
 def class_priority(pods: Iterable[Pod]) -> Priority.ValueType:
     """Return the highest priority that the PriorityClasses of gated pods give."""
-    return max(requirements(pod).priority for pod in pods)
+    return priority_class(max(pod.rank for pod in pods))
 
 
 def requirements(pod: Pod) -> Gated:

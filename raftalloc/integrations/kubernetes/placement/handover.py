@@ -394,4 +394,4 @@ def can_preempt_soon(explanation: ExplainResponse) -> bool:
 def _review_order(blocked: tuple[str, Sequence[Pod]]) -> tuple[int, str, str]:
     """Sort by priority, highest first, and then by age."""
     _agent, (pod, *_) = blocked
-    return -pod.priority, pod.created, pod.name
+    return -pod.rank, pod.created, pod.name

@@ -167,8 +167,8 @@ def find_shield(view: View, preemptor: Pod, victim: Pod) -> Allocation | None:
     allocation = view.allocations.get(victim.allocation_id)
     if allocation is None or not view.jobs.is_labelled(victim):
         return None
-    rank = priority_class(preemptor.priority), subpriority(preemptor.priority)
-    return allocation if (allocation.priority, subpriority(victim.priority)) >= rank else None
+    rank = priority_class(preemptor.rank), subpriority(preemptor.rank)
+    return allocation if (allocation.priority, subpriority(victim.rank)) >= rank else None
 
 
 def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:

@@ -43,7 +43,7 @@ class PreemptorReview:
     def _is_raised_by_label(self, request: Allocation) -> bool:
         agent = request.agent_id
         pods = [*self._members.active(agent), *map(self._jobs.predict, self._jobs.of(agent))]
-        is_raised = all(request.priority > priority_class(pod.priority) for pod in pods)
+        is_raised = all(request.priority > priority_class(pod.rank) for pod in pods)
         return is_raised and any(map(self._jobs.is_labelled, pods))
 
     def _has_pods(self, request: Allocation) -> bool:

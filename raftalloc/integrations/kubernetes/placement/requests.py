@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU
-from raftalloc.integrations.kubernetes.model.pods import subpriority
+from raftalloc.integrations.kubernetes.model.pods import priority_class, subpriority
 from raftalloc.integrations.kubernetes.model.quantities import is_gpu_slice
-from raftalloc.integrations.kubernetes.placement.demand import class_priority, requirements
+from raftalloc.integrations.kubernetes.placement.demand import class_priority
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -36,7 +36,7 @@ def build_request(
     # These terms need rules version 3, from which pods are no longer pinned to the granted node.
     if not view.pins_pods:
         # Kubernetes has more priorities than raftalloc. This keeps their order within one of raftalloc's.
-        request.terms.subpriority = subpriority(max(pod.priority for pod in demand.pods))
+        request.terms.subpriority = subpriority(max(pod.rank for pod in demand.pods))
         # A rule that raftalloc cannot see, such as pod affinity, might keep the pod off its victims'
         # node. So leave preemption to kube-scheduler (see `handover`).
         request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
@@ -45,7 +45,7 @@ def build_request(
 
 def find_priority(view: View, pods: Iterable[Pod]) -> Priority.ValueType:
     """Return the highest priority among gated pods. A Job's label replaces that of its pods."""
-    return max(view.jobs.labelled_priority(pod) or requirements(pod).priority for pod in pods)
+    return max(view.jobs.labelled_priority(pod) or priority_class(pod.rank) for pod in pods)
 
 
 def _gpu_models(view: View, pod: Pod) -> list[str]:

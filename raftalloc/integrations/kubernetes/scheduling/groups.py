@@ -151,7 +151,7 @@ class GroupScheduler:
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
         if self._view.allocations.victims_of(agent) or any(pod.nominated for pod in pods):
-            self._requeuer.note_preemption(agent)
+            self._requeuer.require_start(agent)
         await self._drop_repeats(group)
         running = [pod for pod in pods if self._is_running(pod, by_id)]
         is_started = bool(running) or self._has_pending_single(group)
@@ -168,7 +168,7 @@ class GroupScheduler:
             del self._since[agent]
             del self._singles[agent]
             self._without_room.discard(agent)
-            await self._requeuer.forget_preemption(agent)
+            await self._requeuer.forget_start(agent)
 
     def _has_pending_single(self, group: _Group) -> bool:
         """Return whether a Job with a minimum of 1 has pods in the queue, which keep their turns.
@@ -378,7 +378,7 @@ class GroupScheduler:
         """Return whether the group's next request may preempt. Replace one that has regained room."""
         agent = group.agent
         if self._requeuer.has_failed_start(agent, demand.pods):
-            message = "The pods preempted other work and then failed to start, so they wait for free resources"
+            message = "The pods have failed to start before, so they wait for free resources"
             self._requester.report(agent, demand.pods, "NotPreempting", message, warning=True)
             return False
         need = self._measure(group, demand.essential_pods)
@@ -627,7 +627,10 @@ class GroupScheduler:
             waiting = []
         pairs = match(waiting, group.spare, self._requester.fits)
         paired_uids = {pod.uid for pod, _ in pairs}
-        self._set_singles(group, [pod for pod in waiting if pod.uid not in paired_uids])
+        singles = [pod for pod in waiting if pod.uid not in paired_uids]
+        # Singles can preempt, so after a failed start they wait until the Job is ready.
+        has_failed_start = any(job.has_failed_start for job in group.jobs)
+        self._set_singles(group, [] if has_failed_start else singles)
         joining = [(pod, allocation) for pod, allocation in pairs if self._can_join(pod)]
         kept = [allocation for _, allocation in joining]
         kept += self._keep_for_replacements(group, pairs, running)
@@ -691,7 +694,7 @@ class GroupScheduler:
     async def _check_readiness(self, group: _Group, running: list[Pod]) -> None:
         """Report the bound pods that never become ready, and requeue a group that needs them."""
         if sum(pod.has_been_ready for pod in running) >= self._count_needed(group, running):
-            await self._requeuer.forget_preemption(group.agent)
+            await self._requeuer.forget_start(group.agent)
         if not group.jobs:
             return
         unready = [pod for pod in running if pod.node and not pod.has_been_ready]
@@ -705,13 +708,24 @@ class GroupScheduler:
             )
             subjects = [job.pod for job in group.jobs if job.pod.uid == owner]
             self._requester.report(group.agent, subjects, "NotReady", message, warning=True)
-        timeout = self._ready_timeout
-        if timeout == math.inf:
-            return
-        failed = [pod for pod in late if self._has_persisted(group, ("unready", pod.uid), timeout)]
+        failed, problem = self._find_timed_out(group, unready)
         if failed and len(running) - len(failed) < self._count_needed(group, running):
-            message = f"Pod {failed[0].name} was not ready within {timeout:g}s"
-            await self._requeuer.requeue(group.agent, message)
+            if any(pod.lacks_image for pod in failed):
+                # Otherwise it would come back and preempt the work that it gives way to.
+                self._requeuer.require_start(group.agent)
+            await self._requeuer.requeue(group.agent, f"Pod {failed[0].name} {problem}")
+
+    def _find_timed_out(self, group: _Group, unready: list[Pod]) -> tuple[list[Pod], str]:
+        """Return the pods that have had their time to start, and their problem."""
+        timeout = self._ready_timeout
+        problem = "was not ready"
+        if timeout == math.inf:
+            # Init containers may run for any length of time, so only image errors count.
+            unready = [pod for pod in unready if pod.lacks_image]
+            timeout = self._requeuer.bind_timeout
+            problem = "could not pull its image"
+        failed = [pod for pod in unready if self._has_persisted(group, (problem, pod.uid), timeout)]
+        return failed, f"{problem} within {timeout:g}s"
 
     def _keep_for_replacements(
         self, group: _Group, pairs: Pairs, running: list[Pod]

@@ -114,7 +114,7 @@ class Recharger:
             agent_id=pod.agent,
             agent_type=pod.namespace,
             workflow_id=cluster,
-            priority=self._view.jobs.labelled_priority(pod) or priority_class(pod.priority),
+            priority=self._view.jobs.labelled_priority(pod) or priority_class(pod.rank),
             resources={POD_SLOTS: 1},
             constraints=[
                 Constraint(key=CLUSTER_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=[cluster])
@@ -124,6 +124,6 @@ class Recharger:
                 exclusive=True,
                 await_release=True,
                 unplaced=True,
-                subpriority=subpriority(pod.priority),
+                subpriority=subpriority(pod.rank),
             ),
         )

@@ -2,7 +2,8 @@
 
 A Job is suspended, and the pods of any other group are evicted for their owner to replace. A group
 that is requeued repeatedly waits twice as long each time, so that it does not keep taking nodes.
-If it has preempted and was never ready, it has a *failed start*, and does not preempt again until it is.
+If it has preempted or lacked an image, and was never ready, it has a *failed start*. It then does not
+preempt until it has been ready.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class Requeuer:
         self.bind_timeout = bind_timeout
         self.disruptions = Disruptions(view, members)
         self._delays: dict[str, _Delay] = {}
-        self._preemptors: set[str] = set()
-        """The groups that have preempted, and have not been ready since."""
+        self._must_start: set[str] = set()
+        """The groups that have preempted or lacked an image, and have not been ready since."""
         self._failed_owners: dict[str, set[str]] = {}
         """The owners of the pods of each failed start. A Job has an annotation instead."""
         self._in_progress: set[str] = set()
@@ -75,17 +76,18 @@ class Requeuer:
         ends.append(self._delays.get(group, _Delay()).ends_at)
         return max(0, max(ends) - unix_time())
 
-    def note_preemption(self, group: str) -> None:
-        self._preemptors.add(group)
+    def require_start(self, group: str) -> None:
+        """Count it as a failed start if the group is requeued before it is ready."""
+        self._must_start.add(group)
 
     def has_failed_start(self, group: str, pods: Iterable[Pod]) -> bool:
         if any(job.has_failed_start for job in self._view.jobs.of(group)):
             return True
         return any(pod.owner in self._failed_owners.get(group, ()) for pod in pods)
 
-    async def forget_preemption(self, group: str) -> None:
+    async def forget_start(self, group: str) -> None:
         """Drop the records of a group that is ready or gone."""
-        self._preemptors.discard(group)
+        self._must_start.discard(group)
         self._failed_owners.pop(group, None)
         for job in self._view.jobs.of(group):
             if job.has_failed_start:
@@ -168,7 +170,7 @@ class Requeuer:
         """Evict the pods that no managed Job owns, and suspend the Jobs, which removes the others."""
         api = self._view.api
         jobs = self._view.jobs
-        has_failed_start = group in self._preemptors
+        has_failed_start = group in self._must_start
         if has_failed_start:
             self._failed_owners[group] = {pod.owner for pod in pods if not jobs.owner_of(pod)}
         # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
