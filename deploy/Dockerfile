@@ -10,6 +10,9 @@ RUN python -m venv /opt/raftalloc \
     && /opt/raftalloc/bin/pip install --no-cache-dir ".[kubernetes,llm,otel,postgres,redis]"
 
 FROM python:3.13-slim
+# The base image has no bytecode, and a read-only container would compile it for every probe and command.
+RUN python -m compileall -q -x '/(site-packages|tests?)/' \
+    "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/raftalloc /opt/raftalloc
 RUN groupadd --gid 10001 raftalloc \
     && useradd --uid 10001 --gid 10001 --no-create-home --shell /usr/sbin/nologin raftalloc \

@@ -57,6 +57,10 @@ podSecurityContext:
   runAsGroup: 10001
   fsGroup: 10001
 
+# Give the replicas, controller, proxy and UI a PriorityClass of their own, so that no tenant's pod
+# evicts them. It applies only if the controller is enabled and priorityClassName is empty.
+createPriorityClass: true
+
 # The Service for clients: port 7001 takes certificates, and 7301 bearer tokens.
 service:
   type: ClusterIP

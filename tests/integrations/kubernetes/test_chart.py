@@ -11,8 +11,11 @@ import yaml
 
 from raftalloc.cli.registry import load_all
 from raftalloc.config import load_config
+from raftalloc.integrations.kubernetes.model.naming import CHART_CLASS
+from raftalloc.integrations.kubernetes.model.quantities import parse_quantity
 from scripts.reference.pages import walk_commands
 from tests.deploy.shipped_files import RULES
+from tests.doc_examples import code_blocks
 from tests.integrations.kubernetes.chart import CHART, helm_template, render
 from tests.integrations.kubernetes.site import admin_environment, cli
 from tools.support.kubernetes.deployment import deployment
@@ -170,6 +173,48 @@ def test_labels_variables_and_volumes_reach_their_pods():
     assert "OTEL_SERVICE_NAME" in names("check", "env")
 
 
+def test_only_the_long_running_pods_have_the_charts_priority_class():
+    objects = render(values={"proxy": EVERYTHING["proxy"]})
+    (created,) = (each for each in objects if each["kind"] == "PriorityClass")
+    name = created["metadata"]["name"]
+    assert CHART_CLASS.fullmatch(name)
+    assert created["preemptionPolicy"] == "Never"
+    specs = [spec for spec in pod_specs(objects) if spec.get("priorityClassName") == name]
+    components = {spec["containers"][0]["name"] for spec in specs}
+    assert components == {"replica", "controller", "proxy", "ui"}
+
+
+@pytest.mark.parametrize(
+    "values", [{"createPriorityClass": False}, {"controller": OFF}, {"priorityClassName": "own"}]
+)
+def test_the_priority_class_can_be_declined(values):
+    objects = render(values=values)
+    assert "PriorityClass" not in {each["kind"] for each in objects}
+    names = {spec.get("priorityClassName") for spec in pod_specs(objects)}
+    assert names == {values.get("priorityClassName")}
+
+
+def test_every_liveness_probe_waits_for_a_startup_probe():
+    for spec in pod_specs(render(values=EVERYTHING)):
+        (container,) = spec["containers"]
+        assert ("startupProbe" in container) == ("livenessProbe" in container)
+
+
+def total_cpus(values):
+    return sum(
+        each["spec"]["replicas"] * parse_quantity(container["resources"]["requests"]["cpu"])
+        for each in render(values=values)
+        if each["kind"] in ("StatefulSet", "Deployment")
+        for container in each["spec"]["template"]["spec"]["containers"]
+    )
+
+
+def test_the_guide_gives_the_default_size_and_values_for_a_trial():
+    guide = CHART.parents[2] / "docs/guides/helm.md"
+    assert f"request {float(total_cpus({}))} CPUs" in guide.read_text()
+    assert total_cpus(yaml.safe_load(code_blocks(guide, "yaml")[0])) < 1
+
+
 @pytest.mark.parametrize("enabled", [True, False])
 def test_the_chart_is_a_conditional_subchart(tmp_path, enabled):
     shutil.copytree(CHART, tmp_path / "charts/raftalloc")
@@ -206,9 +251,9 @@ def test_the_chart_has_the_version_of_the_package_and_documents_its_values():
     project = CHART.parents[2]
     version = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
     assert f'\nversion = "{version}"' in (project / "pyproject.toml").read_text()
-    guide = (project / "docs/guides/helm.md").read_text()
+    page = (project / "docs/reference/helm.md").read_text()
     values = yaml.safe_load((CHART / "values.yaml").read_text())
-    assert [key for key in values if f"`{key}" not in guide] == []
+    assert [key for key in values if f"`{key}" not in page] == []
 
 
 @pytest.mark.slow

@@ -36,17 +36,30 @@
 {{- mergeOverwrite $defaults (deepCopy (.Values.config | default dict)) $fixed | toYaml -}}
 {{- end }}
 
-{{/* Requests a path of the HTTP port, which the kubelet cannot reach while it is on loopback. */}}
+{{/*
+Requests a path of the HTTP port, which the kubelet cannot reach while it is on loopback. It uses
+_socket, since importing socket costs more than the rest of the probe. Takes (list $ PATH).
+*/}}
 {{- define "raftalloc.probe" -}}
+{{- $isIPv6 := hasPrefix "[" (include "raftalloc.httpAddress" (index . 0)) -}}
 exec:
   command:
     - python
     - -ISc
     - |
-      import socket, sys
-      connection = socket.create_connection(("localhost", 7201))
-      connection.sendall(b"GET {{ . }} HTTP/1.0\r\n\r\n")
-      head, _, reason = connection.makefile("rb").read().partition(b"\r\n\r\n")
+      import _socket, sys
+      connection = _socket.socket(_socket.{{ ternary "AF_INET6" "AF_INET" $isIPv6 }})
+      connection.connect(("{{ ternary "::1" "127.0.0.1" $isIPv6 }}", 7201))
+      connection.sendall(b"GET {{ index . 1 }} HTTP/1.0\r\n\r\n")
+      head, _, reason = open(connection.detach(), "rb").read().partition(b"\r\n\r\n")
       sys.exit(0 if head.split()[1:2] == [b"200"] else reason.decode())
-timeoutSeconds: 5
+timeoutSeconds: 10
+{{- end }}
+
+{{/* Holds the liveness probe back for up to an hour. */}}
+{{- define "raftalloc.startupProbe" -}}
+startupProbe:
+  {{- include "raftalloc.probe" (list . "/healthz") | nindent 2 }}
+  periodSeconds: 2
+  failureThreshold: 1800
 {{- end }}

@@ -9,6 +9,18 @@
 {{ include "raftalloc.name" . }}:{{ .Release.Namespace }}
 {{- end }}
 
+{{/*
+The name of the release's own PriorityClass, or nothing. The controller recognizes this form.
+Without the controller, an installation needs no cluster-wide rights, so it gets no class.
+*/}}
+{{- define "raftalloc.priorityClass" -}}
+{{- /* The value is missing after --reuse-values from an older chart. */ -}}
+{{- $isDeclined := eq (toString .Values.createPriorityClass) "false" -}}
+{{- if and .Values.controller.enabled (not .Values.priorityClassName) (not $isDeclined) -}}
+services.{{ include "raftalloc.name" . }}.{{ .Release.Namespace }}.raftalloc.io
+{{- end -}}
+{{- end }}
+
 {{/* The domain of the replicas' host names. */}}
 {{- define "raftalloc.replicaDomain" -}}
 {{ include "raftalloc.name" . }}-replicas.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}

@@ -22,6 +22,14 @@ tolerations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
+{{/* Pod settings of the long-running components. A hook may run before their class exists. */}}
+{{- define "raftalloc.servicePod" -}}
+{{ include "raftalloc.pod" . }}
+{{- with include "raftalloc.priorityClass" . }}
+priorityClassName: {{ . }}
+{{- end }}
+{{- end }}
+
 {{/* Takes (list $ COMPONENT ANNOTATIONS). */}}
 {{- define "raftalloc.podMetadata" -}}
 labels:

@@ -13,7 +13,7 @@ spec:
     metadata:
       {{- include "raftalloc.podMetadata" (list . "controller" dict) | nindent 6 }}
     spec:
-      {{- include "raftalloc.pod" . | nindent 6 }}
+      {{- include "raftalloc.servicePod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-controller
       containers:
         - name: controller
@@ -38,8 +38,9 @@ spec:
             {{- if .Values.externalMetrics.enabled }}
             - {name: https, containerPort: 7443}
             {{- end }}
+          {{- include "raftalloc.startupProbe" . | nindent 10 }}
           livenessProbe:
-            {{- include "raftalloc.probe" "/healthz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 20
             failureThreshold: 6
           readinessProbe:
@@ -48,7 +49,7 @@ spec:
             # replicas must not fail this probe.
             tcpSocket: {port: https}
             {{- else }}
-            {{- include "raftalloc.probe" "/readyz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/readyz") | nindent 12 }}
             {{- end }}
             periodSeconds: 10
           volumeMounts:

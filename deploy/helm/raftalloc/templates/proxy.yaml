@@ -46,7 +46,7 @@ spec:
     metadata:
       {{- include "raftalloc.podMetadata" (list . "proxy" dict) | nindent 6 }}
     spec:
-      {{- include "raftalloc.pod" . | nindent 6 }}
+      {{- include "raftalloc.servicePod" . | nindent 6 }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add $proxy.drainSeconds 15 }}
       containers:
@@ -71,12 +71,13 @@ spec:
             {{- end }}
           # Accept calls until the Service has stopped routing to this pod.
           lifecycle: {preStop: {sleep: {seconds: 5}}}
+          {{- include "raftalloc.startupProbe" . | nindent 10 }}
           livenessProbe:
-            {{- include "raftalloc.probe" "/healthz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 20
             failureThreshold: 6
           readinessProbe:
-            {{- include "raftalloc.probe" "/readyz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/readyz") | nindent 12 }}
             periodSeconds: 10
           volumeMounts:
             {{- include "raftalloc.clientMounts" . | nindent 12 }}

@@ -68,7 +68,7 @@ spec:
       {{- $annotations := dict "checksum/config" (sha256sum $config) }}
       {{- include "raftalloc.podMetadata" (list . "replica" $annotations) | nindent 6 }}
     spec:
-      {{- include "raftalloc.pod" . | nindent 6 }}
+      {{- include "raftalloc.servicePod" . | nindent 6 }}
       automountServiceAccountToken: false
       {{- if .Values.affinity }}
       affinity: {{ toJson .Values.affinity }}
@@ -93,16 +93,13 @@ spec:
           {{- else }}
           command: [raftallocd, --config, /etc/raftalloc/config/cluster.yaml, --replica, $(POD_NAME)]
           # Replaying the log, or rewriting it under a new key, can take long.
-          startupProbe:
-            {{- include "raftalloc.probe" "/healthz" | nindent 12 }}
-            periodSeconds: 2
-            failureThreshold: 1800
+          {{- include "raftalloc.startupProbe" . | nindent 10 }}
           livenessProbe:
-            {{- include "raftalloc.probe" "/healthz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 10
             failureThreshold: 6
           readinessProbe:
-            {{- include "raftalloc.probe" "/readyz" | nindent 12 }}
+            {{- include "raftalloc.probe" (list . "/readyz") | nindent 12 }}
             periodSeconds: 5
             failureThreshold: 2
           {{- end }}

@@ -26,7 +26,7 @@ spec:
     metadata:
       {{- include "raftalloc.podMetadata" (list . "ui" dict) | nindent 6 }}
     spec:
-      {{- include "raftalloc.pod" . | nindent 6 }}
+      {{- include "raftalloc.servicePod" . | nindent 6 }}
       automountServiceAccountToken: false
       containers:
         - name: ui
