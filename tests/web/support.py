@@ -1,7 +1,6 @@
 """A real cluster with its UI and a browser."""
 
 import asyncio
-import threading
 from contextlib import contextmanager
 from urllib.parse import urlencode
 
@@ -11,6 +10,7 @@ from raftalloc import ResourceManager
 from raftalloc.api.v1 import access_pb2, allocator_pb2, throttle_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.model.access import generate_token
+from tools.support.background_loop import running_in_background
 from tools.support.browser import SETTLED, launch_options, running_ui
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -87,23 +87,18 @@ class Site:
 @contextmanager
 def open_site(directory, executable, replicas=3):
     cluster = LocalCluster.create(directory, replicas=replicas, any_ports=True)
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    cluster.start()
-    site = Site(cluster, loop)
-    try:
-        with running_ui(cluster) as site.ui, sync_playwright() as playwright:
-            site.run(cluster.wait_leader())
-            site.run(site.manager.initialize())
-            site.browser = playwright.chromium.launch(**launch_options(executable))
-            yield site
-    finally:
-        site.run(site.manager.close())
-        site.run(cluster.stop())
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+    with running_in_background(asyncio.new_event_loop()) as loop:
+        cluster.start()
+        site = Site(cluster, loop)
+        try:
+            with running_ui(cluster) as site.ui, sync_playwright() as playwright:
+                site.run(cluster.wait_leader())
+                site.run(site.manager.initialize())
+                site.browser = playwright.chromium.launch(**launch_options(executable))
+                yield site
+        finally:
+            site.run(site.manager.close())
+            site.run(cluster.stop())
 
 
 async def call_llm(

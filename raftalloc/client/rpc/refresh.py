@@ -31,8 +31,12 @@ class MemberRefresher:
         self._router = router
         self._transports = transports
         self._task: asyncio.Task[None] | None = None
-        self._is_closed = False
         router.before_close.append(self.close)
+
+    @property
+    def _is_closed(self) -> bool:
+        """A manager sets this for the clients of its other loops too, whose `close` it cannot await."""
+        return self._router.outages.is_client_closed
 
     def start(self) -> None:
         """Look for another stream after one has ended, unless calls open one first."""
@@ -40,7 +44,6 @@ class MemberRefresher:
             self._task = asyncio.create_task(self._run(), name="refresh-members")
 
     async def close(self) -> None:
-        self._is_closed = True
         if self._task is not None and self._task.cancel():
             await asyncio.wait([self._task])
 
@@ -49,6 +52,8 @@ class MemberRefresher:
         for attempt in count():
             rounds = attempt // len(self._router.candidates)
             await asyncio.sleep(min(PAUSE_S_MIN * (1 + rounds), PAUSE_S_MAX) * (1 + jitter()))
+            if self._is_closed:
+                return
             if any(transport.receives_members for transport in self._transports.values()):
                 return
             if self._router.outages.has_recent_failure:

@@ -7,7 +7,6 @@ import importlib
 import itertools
 import json
 import math
-import threading
 
 import pytest
 import uvloop
@@ -25,6 +24,7 @@ from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.integrations.proxy.upstreams import Upstream
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, ScriptedProvider, base_url, eventually
+from tools.support.background_loop import running_in_background
 from tools.support.mock_provider.account import price_table
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -34,13 +34,8 @@ _numbers = itertools.count()
 @pytest.fixture(scope="module")
 def on_loop():
     """Return a function that runs a coroutine on a background loop."""
-    loop = uvloop.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, daemon=True)
-    thread.start()
-    yield lambda work: asyncio.run_coroutine_threadsafe(work, loop).result(WAIT_TIMEOUT_S)
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
+    with running_in_background(uvloop.new_event_loop()) as loop:
+        yield lambda work: asyncio.run_coroutine_threadsafe(work, loop).result(WAIT_TIMEOUT_S)
 
 
 @pytest.fixture(scope="module")
