@@ -16,16 +16,15 @@ import functools
 import inspect
 import os
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
-from raftalloc.client.client import TIMEOUT_S
+from raftalloc.client.client import TIMEOUT_S, check_reachable
 from raftalloc.client.handles.allocation import discard
 from raftalloc.client.handles.reservation import discard_reservation
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
-from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
 from raftalloc.manager.acquire_options import AcquireOptions
 from raftalloc.manager.allocations import AllocationMixin
@@ -280,8 +279,7 @@ class SyncResourceManager:
             manager._connect()  # Raises in a forked child.
             return
         try:
-            with suppress(Forbidden):  # The cluster has answered; a node may not read.
-                self.run(self.client.usage.utilization())
+            self.run(check_reachable(self.client))
         except BaseException:
             self.close()
             manager._is_closed = False
