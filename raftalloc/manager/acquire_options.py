@@ -194,11 +194,11 @@ def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceReq
                 + "see help(ResourceManager.acquire), or pass a custom kind in the dict of resources",
             )
     if "agent_id" not in settings:
-        settings["agent_id"] = _default_agent_id()
+        settings["agent_id"] = default_agent_id()
     return ResourceRequest(resources=amounts, **settings)
 
 
-def _default_agent_id() -> str:
+def default_agent_id() -> str:
     """Name the agent after the program. The prefix keeps `research.py` out of the quota `research`."""
     path = PurePath(sys.argv[0] if sys.argv else "")
     program = path.parent.name if path.stem == "__main__" else path.stem

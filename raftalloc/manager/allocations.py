@@ -9,6 +9,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unpin, uses_node
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
@@ -16,11 +17,12 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
 )
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.manager.acquire_options import (
     AcquireOptions,
     build_message,
     check_pins,
+    default_agent_id,
     warn_of_ignored_constraints,
 )
 from raftalloc.manager.base import ManagerBase
@@ -32,6 +34,8 @@ from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
+
+    from raftalloc.client.client import Client
 
 
 class AllocationMixin(ManagerBase):
@@ -229,13 +233,32 @@ class AllocationMixin(ManagerBase):
             await session.call(warn_of_ignored_constraints(session.client))
         guard = SelfWaitGuard(session, message, is_decorated=is_decorated, deadline=deadline)
         try:
-            allocation = await connection.thread.call(guard.acquire(), discard)
+            acquiring = _acquire_in_own_quota(guard, session.client, message, deadline)
+            allocation = await connection.thread.call(acquiring, discard)
         except Rejected as error:
             await session.call(check_pins(session.client, message, options, error))
             raise
         if options.get("cancel_on_loss"):
             allocation._cancel_on_loss()
         return allocation if is_decorated else hand_out(allocation, options.get("on_notice"))
+
+
+async def _acquire_in_own_quota(
+    guard: SelfWaitGuard,
+    client: Client,
+    message: allocator_pb2.AllocateRequest,
+    deadline: WaitDeadline,
+) -> Allocation:
+    """Name a tenant's quota for the default agent if the server, as before 0.6.0, does not choose it."""
+    try:
+        return await guard.acquire()
+    except Forbidden:
+        if message.agent_type or message.agent_id != default_agent_id():
+            raise
+        message.agent_type = await deadline.read(lambda: find_own_quota(client, message.agent_id))
+        if not message.agent_type:
+            raise
+    return await guard.acquire()
 
 
 class PendingAllocation(AsyncOnly, Coroutine[Any, Any, Allocation]):

@@ -313,3 +313,15 @@ def test_batch_with_a_critical_request_never_pauses(with_managers, monkeypatch):
         assert all(await new.allocate_many(requests, largest_first=True))
 
     with_managers(scenario)
+
+
+def test_tenant_without_an_agent_id_is_charged_to_its_own_quota(connection, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["jobs/research.py"])
+    with SyncResourceManager(**connection, timeout=WAIT_TIMEOUT_S) as manager:
+
+        @manager.requires(cpu=2, wait=True)
+        def list_holders():
+            return manager.run(list_allocations(manager.asynchronous, "python-research"))
+
+        with manager.acquire(cpu=1):
+            assert [each.agent_type for each in list_holders()] == ["team"] * 2
