@@ -112,6 +112,8 @@ class QuotaMixin(ManagerBase):
             )
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(quota)
+        if known is not None:  # A program's first set-up should not wait for a report.
+            await self._warn_about_budgets(known, response.quota)
         return QuotaUsage(response.quota)
 
     async def update_quota(
@@ -139,9 +141,10 @@ class QuotaMixin(ManagerBase):
         name = check_name(agent_type, field="agent_type")
         changes = settings | ({"limits": resources} if resources else {})
         await self._connect().flush_limiters()
-        response = await quotas.merge_quota(self.client.quotas, name, changes)
+        response, known = await quotas.merge_quota(self.client.quotas, name, changes)
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
+        await self._warn_about_budgets(known, response.quota)
         return QuotaUsage(response.quota)
 
     async def delete_quota(self, agent_type: str) -> None:
@@ -158,6 +161,18 @@ class QuotaMixin(ManagerBase):
 
     async def _warn_about_kinds(self, quota: quotas_pb2.QuotaNode) -> None:
         for warning in await quotas.check_kinds(self.client.usage, [quota]):
+            _log.warning("%s", warning)
+
+    async def _warn_about_budgets(
+        self, old: quotas_pb2.QuotaUsage, new: quotas_pb2.QuotaUsage
+    ) -> None:
+        if old.allowance == new.allowance:
+            return
+        from raftalloc.manager.change_warnings import adjust_call, check_budgets  # Slow to import.
+
+        before = {old.agent_type: old.allowance}
+        after = {new.agent_type: new.allowance}
+        for warning in await check_budgets(self.client, before, after, adjust_call):
             _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:

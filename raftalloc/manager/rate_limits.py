@@ -13,6 +13,7 @@ from raftalloc.client.model.rate_limits import (
     Rates,
     build_set_rate_limit_request,
     check_limit_key,
+    covers_everyone,
     pattern_warnings,
 )
 from raftalloc.client.model.requests import Priority
@@ -136,6 +137,8 @@ class RateLimitMixin(ManagerBase):
         self._connect().refresh_limiters(name)
         for warning in pattern_warnings(request.limit):
             _log.warning("%s", warning)
+        if not covers_everyone(request.limit):
+            await self._warn_if_teams_are_refused(name)
         return RateLimit.of(response.status)
 
     async def get_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> RateLimit:
@@ -161,6 +164,13 @@ class RateLimitMixin(ManagerBase):
         request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent_id))
         await self.client.throttle.delete_limit(request)
         self._connect().refresh_limiters(name)
+        await self._warn_if_teams_are_refused(name)
+
+    async def _warn_if_teams_are_refused(self, name: str) -> None:
+        from raftalloc.manager.change_warnings import check_limits  # Slow to import.
+
+        for warning in await check_limits(self.client, name):
+            _log.warning("%s", warning)
 
     async def resume_provider(self, name: str, *, quota: str = "") -> None:
         """Clear a provider's billing block and pause, close its breaker and restore its rate.

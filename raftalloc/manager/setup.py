@@ -46,6 +46,7 @@ class SetupMixin(ManagerBase):
             Rejected: The cluster rejected a change. Others may have been made.
         """
         require_complete("apply_config")
+        from raftalloc.manager.change_warnings import adjust_call, check_budgets, read_quotas
         from raftalloc.server.setup.plan import Plan
 
         plan = Plan(load_config(path, {}, embedded=True), prune=prune)
@@ -54,7 +55,12 @@ class SetupMixin(ManagerBase):
         rejections = []
         if not dry_run:
             await plan.check_allowed(self.client)
+            await self._connect().flush_limiters()
+            before = await read_quotas(self.client)
             rejections = await plan.apply(self.client, lambda change: _log.info("%s", change))
+            after = await read_quotas(self.client)
+            for warning in await check_budgets(self.client, before, after, adjust_call):
+                _log.warning("%s", warning)
         for warning in (*plan.notes, *rejections[1:]):
             _log.warning("%s", warning)
         if rejections:

@@ -28,12 +28,15 @@ _Result = TypeVar("_Result")
 
 async def merge_quota(
     quotas: QuotasService, name: str, settings: Mapping[str, Any]
-) -> quotas_pb2.SetQuotaResponse:
-    """Change only the named kinds and settings of an existing quota, retrying after a conflict."""
+) -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage]:
+    """Change only the named kinds and settings of an existing quota, retrying after a conflict.
 
-    async def attempt() -> quotas_pb2.SetQuotaResponse:
-        quota, _ = await prepare_merge(quotas, name, settings)
-        return await apply_definition(quotas, quota)
+    Return the response and the previous usage.
+    """
+
+    async def attempt() -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage]:
+        quota, known = await prepare_merge(quotas, name, settings)
+        return await apply_definition(quotas, quota), known
 
     return await _retry_conflicts(attempt)
 

@@ -21,8 +21,8 @@ from raftalloc.client.model.rate_limits import (
     covers_everyone,
     pattern_warnings,
 )
-from raftalloc.core.model.throttling.throttle import describe_allow_list, suggest_shared_limit
-from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.change_warnings import check_limits
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -230,17 +230,8 @@ def delete_limit(
 
 
 def _warn_if_teams_are_refused(connection: Connection, name: str) -> None:
-    request = throttle_pb2.ListLimitsRequest(name=name)
-    try:
-        listed = connection.call(lambda client: client.throttle.list_limits(request))
-    except RaftallocError:  # The change has been made, so the command must not fail.
-        return
-    limits = [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
-    if not limits:
-        problem = f"{name} now refuses every team without a budget"
-        output.print_line(f"warning: {problem}; {suggest_shared_limit(name)}", error=True)
-    elif not any(map(covers_everyone, limits)):
-        output.print_line(f"warning: {describe_allow_list(name)}", error=True)
+    for warning in connection.call(lambda client: check_limits(client, name)):
+        output.print_line(f"warning: {warning}", error=True)
 
 
 def _split_pairs(words: Sequence[str], field: str, example: str) -> Iterator[tuple[str, str]]:

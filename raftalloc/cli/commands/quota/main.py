@@ -166,7 +166,7 @@ def update_quota(
     )
     if diff:
         return _print_quota_diff(connection, quota, before)
-    response = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
+    response, _ = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
     _print_change(connection, response, settings)
     warn_about_budgets(connection, name, before, response.quota.allowance)
     return _print_dropped_periods(connection, before, response.quota)

@@ -1,6 +1,7 @@
-"""Commands warn when a budget starts empty or a team is shut out, and their remedies work."""
+"""Commands and managers warn when a budget starts empty or a team is shut out, and their remedies work."""
 
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,7 @@ def test_new_budget_names_the_adjustment_that_counts_earlier_spending(cli, repli
         "quota set lab --budget cost=20/month": 30,
         "quota update lab --budget cost=20/week": 30,
         "quota set lab --budget tokens.llm=9/30d": 3_000_000,
+        "quota set lab --budget api_quota.llm=9/30d": 1,
         "apply -f quotas.toml --yes": 30,
     }.items():
         cli(remedy(cli(command).stderr))
@@ -67,3 +69,44 @@ def test_no_warning_if_a_parents_budget_still_admits_the_team(cli):
     cli("quota set science --budget cost=900/month")
     cli("quota set lab --parent science --budget cost=500/month")
     assert cli("quota set lab --budget none").stderr == ""
+
+
+@pytest.mark.parametrize(("kind", "budget"), [("cpu", "900h/9d"), ("api_quota", "90000/9d")])
+def test_earlier_use_of_a_resource_equals_what_an_older_budget_counted(cli, replica, kind, budget):
+    replica.register_node("big", {kind: 7200}, provider=kind == "api_quota")
+    cli(f"quota set science --budget {kind}={budget}")
+    cli("quota set lab --parent science")
+    for team in "lab", "other":
+        with replica.acquire({kind: 3600}, agent_type=team):
+            time.sleep(0.1)
+    cli(remedy(cli(f"quota update lab --budget {kind}={budget}").stderr))
+    adjusted, counted = (
+        replica.get_quota_usage(each).budgets[0].spent for each in ("lab", "science")
+    )
+    assert adjusted == pytest.approx(counted, abs=0.002)
+
+
+def test_manager_names_the_call_that_counts_earlier_spending(replica, caplog):
+    replica.set_rate_limit("llm", requests="600/min")
+    replica.set_quota("lab", {})
+    spend(replica, "lab")
+    Path("quotas.toml").write_text('[quotas.lab]\nbudgets = {tokens = "9/7d"}')
+    replica.set_quota("lab", {}, budgets={"tokens": "9/9d"})
+    replica.update_quota("lab", budgets={"tokens": "9/8d"})
+    replica.apply_config("quotas.toml")
+    call = "manager.adjust_spending('lab', 'tokens', '3000000', reason='spent before the budget')"
+    assert re.findall("run `(.*?)`", caplog.text) == [call] * 3
+
+
+def test_manager_warns_of_each_change_that_shuts_a_team_out(replica, caplog):
+    replica.set_quota("lab", {}, budgets={"tokens.llm": "9/9d"})
+    replica.set_quota("lab", {}, budgets={})
+    replica.set_rate_limit("llm", requests="60/min", quota="lab")
+    replica.delete_rate_limit("llm", quota="lab")
+    replica.set_rate_limit("llm", requests="600/min")
+    replica.set_rate_limit("llm", requests="60/min", quota="lab")
+    assert re.findall("llm (.*?)[,;]", caplog.text) == [
+        "now refuses lab",
+        "refuses every team that none of its limits covers",
+        "now refuses every team without a budget",
+    ]

@@ -1,0 +1,141 @@
+"""Warn that a change starts a budget from zero or shuts teams out. The CLI shares these warnings.
+
+The change has been made by then, so a failed lookup only omits its warning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import analytics_pb2, quotas_pb2, throttle_pb2
+from raftalloc.client.model.budgets import Budget, format_budget
+from raftalloc.client.model.rate_limits import covers_everyone
+from raftalloc.core.model.quotas import periods
+from raftalloc.core.model.quotas.calendars import format_utc
+from raftalloc.core.model.rejections import UNKNOWN_RATE_LIMIT
+from raftalloc.core.model.throttling.throttle import describe_allow_list, suggest_shared_limit
+from raftalloc.errors import RaftallocError, Rejected
+from raftalloc.manager.earlier_spending import read_spending
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftalloc.client.client import Client
+
+    Quotas = Mapping[str, quotas_pb2.Allowance]
+    FormatAdjustment = Callable[[str, str, str], str]
+    """Spells the adjustment of a quota's kind by an amount, in the caller's own terms."""
+
+_REASON: Final = "spent before the budget"
+
+
+def adjust_command(quota: str, kind: str, amount: str) -> str:
+    return shlex.join(
+        ("raftalloc", "quota", "adjust", quota, f"{kind}={amount}", "--reason", _REASON)
+    )
+
+
+def adjust_call(quota: str, kind: str, amount: str) -> str:
+    return f"manager.adjust_spending({quota!r}, {kind!r}, {amount!r}, reason={_REASON!r})"
+
+
+async def check_limits(client: Client, name: str) -> list[str]:
+    """Return a warning if a provider's limits do not cover every team."""
+    try:
+        listed = await client.throttle.list_limits(throttle_pb2.ListLimitsRequest(name=name))
+    except RaftallocError:
+        return []
+    limits = [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
+    if not limits:
+        return [f"{name} now refuses every team without a budget; {suggest_shared_limit(name)}"]
+    return [] if any(map(covers_everyone, limits)) else [describe_allow_list(name)]
+
+
+async def read_quotas(client: Client) -> Quotas:
+    """Return the settings of all quotas, for `check_budgets`."""
+    try:
+        listed = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
+    except RaftallocError:
+        return {}
+    return {each.agent_type: each.allowance for each in listed.quotas}
+
+
+async def check_budgets(
+    client: Client, before: Quotas, after: Quotas, adjust: FormatAdjustment
+) -> list[str]:
+    """Return warnings about the budgets that were added to or removed from the quotas in both mappings."""
+    warnings: list[str] = []
+    for quota in sorted(before.keys() & after.keys()):
+        kept = set(map(_key, before[quota].budgets))
+        added = [each for each in after[quota].budgets if _key(each) not in kept]
+        removed = _call_kinds(before[quota]) - _call_kinds(after[quota])
+        with contextlib.suppress(RaftallocError):
+            for budget in added:
+                warnings += await _check_earlier_spending(
+                    client, quota, budget, after[quota], adjust
+                )
+        with contextlib.suppress(RaftallocError):
+            for provider in await _covered_providers(client, quota, removed):
+                warnings += await _check_admission(client, quota, provider)
+    return warnings
+
+
+def _key(budget: Budget) -> tuple[str, int, int]:
+    return budget.kind, budget.period, budget.length_ms
+
+
+def _call_kinds(allowance: quotas_pb2.Allowance) -> set[str]:
+    """Return the kinds of the budgets that API calls spend."""
+    kinds = {each.kind for each in (*allowance.budgets, *allowance.workflow_budgets)}
+    return {kind for kind in kinds if periods.is_billed_kind(kind) or periods.rate_period_ms(kind)}
+
+
+async def _check_earlier_spending(
+    client: Client,
+    quota: str,
+    budget: Budget,
+    allowance: quotas_pb2.Allowance,
+    adjust: FormatAdjustment,
+) -> list[str]:
+    kind = budget.kind
+    spent = await read_spending(client, quota, budget)
+    amount = periods.format_unit_seconds(kind, max(spent.unit_s, 0))
+    if amount == periods.format_unit_seconds(kind, 0):
+        return []
+    problem = (
+        f"the budget {kind}={format_budget(budget)} starts from zero, but {quota} has "
+        f"spent {amount} since {format_utc(spent.since_ms)}"
+    )
+    remedy = f"to count it, run `{adjust(quota, kind, amount)}`"
+    if sum(each.kind == kind for each in allowance.budgets) > 1:
+        remedy += f", which also adds it to the quota's other {kind} budgets"
+    return [f"{problem}; {remedy}"]
+
+
+async def _covered_providers(client: Client, quota: str, kinds: set[str]) -> list[str]:
+    """Return the providers without any limit, for which budgets of these kinds admitted a quota."""
+    if not kinds:
+        return []
+    providers = {kind.partition(".")[2] for kind in kinds}
+    if any(periods.is_billed_kind(kind) and "." not in kind for kind in kinds):
+        prices = (await client.analytics.get_prices()).prices
+        providers.update(each.provider for each in prices.token_rates)
+        with contextlib.suppress(RaftallocError):  # A budget of tokens needs no prices.
+            report = await client.analytics.cost(analytics_pb2.CostRequest(quota=quota))
+            providers.update(each.provider for each in report.api_usage)
+    limits = [each.limit for each in (await client.throttle.list_limits()).limits]
+    limited = {each.name for each in limits if each.rates or each.concurrency}
+    return sorted(providers - limited - {""})
+
+
+async def _check_admission(client: Client, quota: str, provider: str) -> list[str]:
+    caller = throttle_pb2.ThrottleCaller(name=provider, agent_type=quota)
+    try:
+        await client.throttle.explain_throttle(throttle_pb2.ExplainThrottleRequest(caller=caller))
+    except Rejected as error:
+        if error.code == UNKNOWN_RATE_LIMIT:
+            problem = f"{provider} now refuses {quota}, because no limit or budget covers it"
+            return [f"{problem}; {suggest_shared_limit(provider)}"]
+    return []
