@@ -1,4 +1,7 @@
-"""The README's database example keeps a real PostgreSQL within four connections."""
+"""The README's database example keeps a real PostgreSQL within four connections.
+
+`scripts/check-install` also runs this against the installed wheel.
+"""
 
 import os
 import shlex
@@ -19,6 +22,7 @@ README = Path(__file__).parents[2] / "README.md"
 PROCESSES = 40
 
 
+@pytest.mark.timeout(600)
 def test_server_refuses_no_connection(tmp_path):
     (commands,) = (block for block in code_blocks(README, "sh") if "node register" in block)
     (program,) = (block for block in code_blocks(README, "python") if "db_connections" in block)
@@ -27,9 +31,9 @@ def test_server_refuses_no_connection(tmp_path):
     environment = dict(os.environ)
     environment.pop("RAFTALLOC_ENDPOINTS", None)
 
-    def python(*arguments):
+    def execute(*words):
         result = subprocess.run(
-            [sys.executable, *arguments],
+            words,
             cwd=tmp_path,
             env=environment,
             capture_output=True,
@@ -41,7 +45,8 @@ def test_server_refuses_no_connection(tmp_path):
         return result
 
     def cli(line):
-        return python("-m", "raftalloc.cli.main", *shlex.split(line)[1:])
+        name, *arguments = shlex.split(line)
+        return execute(Path(sys.executable).with_name(name), *arguments)
 
     with running(Postgres) as server:
         server.query(f"CREATE USER agent PASSWORD '{PASSWORD}' CONNECTION LIMIT 4")
@@ -57,7 +62,9 @@ def test_server_refuses_no_connection(tmp_path):
             cli(f"{up} --any-ports")
             cli(register)
             with ThreadPoolExecutor(PROCESSES) as pool:
-                results = list(pool.map(python, ["query.py"] * PROCESSES))
+                results = list(
+                    pool.map(lambda _: execute(sys.executable, "query.py"), range(PROCESSES))
+                )
             events = cli("raftalloc events read").stdout
         finally:
             cli("raftalloc down")

@@ -177,6 +177,11 @@ def test_queue_shows_the_reason_estimate_and_remedy(site):
     expect(row.locator("time")).to_have_text(re.compile(r"in (5\dm|1h)"))
 
 
+def test_queue_names_a_possible_deadlock(site):
+    row = site.visit("queue", q="A<IMG").locator("tbody tr")
+    expect(row).to_contain_text(re.compile("Possible deadlock: .* request both parts at once"))
+
+
 def test_trying_a_request_is_linkable_and_explains_bad_input(site):
     main = site.visit("try")
     for amount, answer in (("2", "can start now"), ("999", "never"), ("lots", "resources.cpu")):

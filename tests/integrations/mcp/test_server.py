@@ -107,6 +107,25 @@ def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path
     run(scenario())
 
 
+def test_explain_names_a_possible_deadlock(run, tmp_path):
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            one = {"db_connections": 1}
+            await manager.register_node("postgres", {"db_connections": 2}, provider=True)
+            await call(client, "acquire", resources=one)
+            held = await manager.acquire(one, agent_id="rival")
+            waiting = await call(client, "acquire", resources=one, wait_seconds=0)
+            assert "deadlock" not in (await call(client, "explain", id=waiting["id"]))["why"]
+            nested = asyncio.ensure_future(manager.acquire(one, agent_id="rival", wait=True))
+            await until_pending(manager, "rival")
+            assert "possible deadlock" in (await call(client, "explain", id=waiting["id"]))["why"]
+            nested.cancel()
+            await asyncio.wait([nested])
+            await held.release()
+
+    run(scenario())
+
+
 def test_call_waits_through_an_outage_until_its_time_is_over(run, tmp_path, monkeypatch):
     async def fail(*_, **__):
         raise Unavailable("restart it")

@@ -180,3 +180,13 @@ def test_grant_is_shown_beside_its_estimate(start_ms, error_ms, words, fake_clus
 def test_missing_or_ambiguous_subject_is_a_usage_error(words, fake_cluster, raftalloc):
     assert raftalloc("explain", *words).exit_code == Exit.USAGE
     assert fake_cluster.requests("Explain") == []
+
+
+def test_possible_deadlock_comes_before_the_smallest_change(fake_cluster, raftalloc):
+    response = Response(
+        verdict=Response.VERDICT_MUST_WAIT,
+        possible_deadlock="possible deadlock: request both parts at once",
+        changes=[{"message": "raise the limit"}],
+    )
+    fake_cluster.respond("Explain", response)
+    assert "both parts at once\nsmallest change" in raftalloc("explain", "7").stdout
