@@ -17,6 +17,12 @@ _SHORTCUTS: Final = {
     **{verb: ("allocation", verb) for verb in ("release", "renew", "resize", "cancel")},
     **{verb: ("node", verb) for verb in ("register", "cordon", "uncordon", "drain")},
 }
+HINTS: Final = {
+    "budget": "To set a team's budget, run `raftalloc quota update TEAM --budget cost=500/month`.",
+    "provider": "To add a provider, run `raftalloc node register NAME --provider db_connections=10`.",
+    "team": "To add a team, run `raftalloc quota set TEAM`.",
+}
+"""Advice for nouns that are natural guesses, but have no command."""
 _NOUNS: Final = {"alloc": "allocation", "event": "events", "cert": "certs"}
 _LISTED: Final = ("allocation", "limit", "node", "pool", "price", "queue", "quota", "reservation")
 """The commands whose plural alone means `list`."""

@@ -238,6 +238,9 @@ class LazyCommandGroup(TyperGroup):
 
     def resolve_command(self, context: Any, args: list[str]) -> Any:
         """Resolve a name, replacing its placeholder with the real command."""
+        hint = aliases.HINTS.get(args[0].removesuffix("s"))
+        if hint and not context.resilient_parsing:
+            context.fail(f"No such command {args[0]!r}. {hint}")
         name, command, rest = super().resolve_command(context, args)
         return name, load(name) if name and command else command, rest
 

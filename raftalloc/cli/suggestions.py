@@ -39,6 +39,7 @@ def reject_provider_capacity(name: str, words: Sequence[str], field: str) -> Non
 
 def reject_resource_limits(name: str, words: Sequence[str], field: str) -> None:
     """Name the command that limits resources, if they are given as rates."""
+    words = [re.sub("^(max_)?connections=", "db_connections=", word) for word in words]
     reject_provider_capacity(name, words, field)
     if amounts := [word for word in words if base_kind(word.partition("=")[0]) in BASE_KINDS]:
         command = shlex.join(["raftalloc", "quota", "set", name, *amounts])

@@ -85,11 +85,21 @@ def test_json_after_the_separator_is_not_an_option():
             "pool create postgres db_connections=10",
             "node register postgres --provider db_connections=10",
         ),
+        ("limit set mysql connections=5", "node register mysql --provider db_connections=5"),
         ("limit set research gpu=2", "quota set research gpu=2"),
     ],
 )
 def test_wrong_guess_names_the_right_command(fake_cluster, raftalloc, guess, advice):
     assert f"`raftalloc {advice}`" in raftalloc(*guess.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"), [("budgets set a", "--budget"), ("provider add db", "--provider")]
+)
+def test_noun_without_a_command_names_the_right_one(raftalloc, guess, advice):
+    result = raftalloc(*guess.split(), "--json")
+    assert result.exit_code == 2
+    assert advice in result.output
 
 
 def test_advice_to_wait_names_the_flag(fake_cluster, raftalloc):

@@ -200,9 +200,9 @@ def _format_amount(change: records.Change) -> str:
         return f"{amount} of {kind}"
     number = format_quantity(kind, change.amount)
     unit = display_unit(kind)
-    if kind in ("cpu", "gpu"):
-        return f"{number} {unit.removesuffix('s') if number == '1' else unit}"
-    return f"{number} {unit} of {kind}"
+    if number == "1" and unit in ("cores", "GPUs", "connections", "units"):
+        unit = unit.removesuffix("s")
+    return f"{number} {unit}" if kind in ("cpu", "gpu") else f"{number} {unit} of {kind}"
 
 
 def _remedy_template(change: records.Change) -> str:

@@ -341,6 +341,7 @@ def test_every_event_type_converts_to_json():
     [
         (records.FREE, "cpu", 3000, "release 3 cores on x"),
         (records.FREE, "gpu", 1000, "release 1 GPU on x"),
+        (records.FREE, "db_connections", 1000, "release 1 connection of db_connections on x"),
         (records.GROW, "disk.nvme", 1536, "add 1.5 GB of disk.nvme to x"),
         (records.RAISE_BUDGET, "gpu", 5_400_000, "raise the budget of x by 1.5h of gpu"),
     ],
