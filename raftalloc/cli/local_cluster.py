@@ -484,13 +484,17 @@ def member_ids(response: admin_pb2.StatusResponse) -> set[str]:
 
 
 def find_leader(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> str:
-    """Return the ID of a replica that claims leadership and has a majority, or an empty string."""
+    """Return the ID of a replica that leads a majority of the voters, or an empty string."""
     responses = [status for status in statuses.values() if not isinstance(status, RaftallocError)]
     leaders = [status for status in responses if status.role == "leader"]
     for leader in leaders:
-        followers = sum(status.leader_id == leader.replica_id for status in responses)
-        members = member_ids(leader) if leader.replicas else statuses
-        if followers * 2 > len(members):
+        learners = {each.replica_id for each in leader.replicas if each.learner}
+        followers = sum(
+            status.leader_id == leader.replica_id and status.replica_id not in learners
+            for status in responses
+        )
+        voters = member_ids(leader) - learners if leader.replicas else statuses
+        if followers * 2 > len(voters):
             return leader.replica_id
     return ""
 

@@ -102,6 +102,16 @@ def from_addresses(peers: Mapping[str, tuple[str, int]]) -> Configuration:
     )
 
 
+def advise_joining(replica_id: str, *, has_leader: bool) -> str:
+    """Return the remedy for a replica that is not a member. A leader contacts only the IDs that it lists."""
+    if has_leader:
+        return f"if it lost its data, run `raftalloc replica replace {replica_id}`"
+    return (
+        "for a new cluster, start all replicas; "
+        f"to grow a running cluster, run `raftalloc replica add {replica_id}`"
+    )
+
+
 def add_learner(members: Configuration, new_member: RaftMember) -> Configuration:
     """Return the configuration with a new learner, or raise `Rejected` or `InvalidRequest`."""
     if find_member(members, new_member.replica_id) is not None:

@@ -35,6 +35,8 @@ class Replica(RaftNode):
         )
         transport = self._create_transport(nodes)
         transport.make_non_member = Peer
+        transport.on_announcement = self.incidents.on_announcement
+        transport.on_connection_lost = self.incidents.on_connection_lost
         try:
             core = RaftCore(self_node, nodes.values(), journal, transport, self)
             transport.on_messages_delivered = core.on_messages_delivered

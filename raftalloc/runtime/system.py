@@ -405,6 +405,19 @@ def start_thread(name: str, function: Callable[[], Result]) -> Future[Result]:
     return result
 
 
+async def accepts_connections(host: str, port: int, seconds: float) -> bool:
+    """Try a TCP connection. A thread times it, so that a busy event loop cannot make it fail."""
+
+    def connect() -> None:
+        socket.create_connection((host, port), seconds).close()
+
+    try:
+        await asyncio.wrap_future(start_thread("probe", connect))
+    except OSError:
+        return False
+    return True
+
+
 def _resolve_blocking(host: str) -> list[str]:
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(str(address[0]) for *_, address in found))

@@ -4,7 +4,7 @@
 
 Logs go to stderr. SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits
 immediately. A shutdown that a hung disk blocks ends with code 70, 12 s after `timeouts.shutdown_ms`.
-The data directory is safe against SIGKILL.
+SIGHUP is logged and ignored. The data directory is safe against SIGKILL.
 
 If DNS does not respond at startup, the replica waits. A name that does not exist gives exit code
 78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78.
@@ -65,6 +65,8 @@ EXIT_CONFIG: Final = 78
 _NOT_READY_POLL_SECONDS: Final = 0.1
 _SERVING_POLL_SECONDS: Final = 0.5
 """Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
+_NOT_READY_POLLS_TO_LOG: Final = 10
+"""An ordinary failover ends sooner, and has a log line of its own."""
 _TRANSFER_TIMEOUT_SECONDS: Final = 1.5
 _TRANSFER_TIMEOUT_SECONDS_MAX: Final = 5.0
 """A slow disk extends the timeout, but the rest of the shutdown needs time too."""
@@ -176,6 +178,7 @@ async def serve(
         running.on_snapshot_installed("gc", refreeze_gc)
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
         watchers.append(asyncio.create_task(announce_start(running, ports.clock)))
+        watchers.append(asyncio.create_task(running.member_probe.run(ports.clock)))
         await _publish_readiness(stop, running, grpc_server, evictor)
     finally:
         for watcher in watchers:
@@ -248,12 +251,17 @@ async def _publish_readiness(
 ) -> None:
     """Publish readiness and the members to clients until `stop` is set."""
     serving = False
+    is_logged_ready = False
+    unready_polls = 0
     stopped = asyncio.create_task(stop.wait(), name="stop")
     while not stopped.done():
         ready = not running.not_ready_reason()
         if ready != serving:
             serving = ready
             await grpc_server.set_serving(serving=serving)
+        unready_polls = 0 if ready else unready_polls + 1
+        if ready != is_logged_ready and (ready or unready_polls >= _NOT_READY_POLLS_TO_LOG):
+            is_logged_ready = ready
             log.info(
                 "replica is ready" if ready else "replica is not ready",
                 why=running.not_ready_reason(),
@@ -272,6 +280,7 @@ async def _shut_down(
 ) -> None:
     """Transfer leadership, drain in-flight calls and close the replica."""
     log.info("replica is shutting down")
+    running.announce_shutdown()
     await grpc_server.set_serving(serving=False)
     seconds = _TRANSFER_TIMEOUT_SECONDS + running.disk_allowance_seconds
     try:

@@ -1,4 +1,7 @@
-"""Handle SIGTERM and SIGINT on a thread, so that a blocked event loop cannot keep the daemon alive."""
+"""Handle SIGTERM and SIGINT on a thread, so that a blocked event loop cannot keep the daemon alive.
+
+SIGHUP, which log rotation sends, is logged and ignored.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class StopSignals:
         self._sender.setblocking(False)
         # Python runs handlers on the main thread only, but writes each signal's number here at once.
         signal.set_wakeup_fd(self._sender.fileno())
-        for number in _SIGNALS:
+        for number in (*_SIGNALS, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
             signal.siginterrupt(number, False)
         start_thread("signals", lambda: self._receive(receiver, on_stop))
@@ -58,6 +61,8 @@ class StopSignals:
         is_stopping = False
         with receiver:
             while received := receiver.recv(1):
+                if received[0] == signal.SIGHUP:
+                    start_thread("report", _report_hangup)  # The log may be on a hung disk.
                 if received[0] not in _SIGNALS:
                     continue
                 if is_stopping:
@@ -77,3 +82,7 @@ class StopSignals:
         wait([start_thread("report", report)], _LOG_SECONDS_MAX)  # The log may be on that disk.
         kill_children()
         os._exit(self._overdue_exit_code)
+
+
+def _report_hangup() -> None:
+    log.info("ignored SIGHUP; logs go to stderr, and a changed configuration needs a restart")

@@ -354,6 +354,7 @@ def main() -> None:
     """Run the store process."""
     # Exit only on EOF, so that the parent can still write during its own shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.nice(NICENESS)  # Before RocksDB starts its threads, which inherit it.
     lower_compaction_priority()

@@ -1,6 +1,7 @@
 """`raftalloc admin check-config`. The chart's install test runs it against real replicas."""
 
 import json
+import re
 
 import pytest
 
@@ -41,6 +42,11 @@ def test_the_membership_decides_and_not_the_current_file(check):
     assert "valid for the running cluster" in check(current=5, members=2, new=2)
     assert "valid for the running cluster" in check(current=3, members=3, new=5)
     assert "raftalloc replica remove n4" in check(current=3, members=4, new=3, code=2)
+
+
+def test_replicas_that_must_still_be_added_are_named(check):
+    printed = check(current=1, members=1, new=3)
+    assert re.findall(r"(\w+) is not a member yet", printed) == ["n2", "n3"]
 
 
 def test_a_cluster_that_is_down_can_be_repaired_but_not_shrunk(check):

@@ -15,6 +15,8 @@
     partition-both      cut a minority with the leader off from the other replicas and the clients
     partition-one-way   drop what that minority sends to the other replicas, or receives from them
     partition-peers     cut the leader off from the other replicas, but not from clients
+    blocked-api         drop the packets to the leader's API port, which must end no renewed lease
+    blocked-follower-api    drop the packets to a follower's API port, which must cause no election
     loss, delay         drop some packets, or delay and reorder all
     disk-full           fill the leader's disk until it exits, start it there, then free the space
     power               shut down all file systems without flushing, then kill, remount and restart
@@ -48,7 +50,15 @@ from tools.chaos import links, power
 from tools.chaos.calls import CALL_SECONDS
 from tools.chaos.leases import LEASE_SECONDS
 from tools.chaos.links import CUT, Impairment
-from tools.chaos.plan import CERTIFICATES, HUNG_DISK, LAG, SLOW_DISK, SLOW_LEADER_DISK, UPGRADE
+from tools.chaos.plan import (
+    BLOCKED_API,
+    CERTIFICATES,
+    HUNG_DISK,
+    LAG,
+    SLOW_DISK,
+    SLOW_LEADER_DISK,
+    UPGRADE,
+)
 from tools.chaos.power import PowerDisk
 from tools.support import releases
 from tools.support.certificates import now_s, renew_all
@@ -74,6 +84,7 @@ STARVED_SECONDS: Final = (0.95, 0.05)
 """The stopped and the running part of each second."""
 SLOW_SYNC_SECONDS: Final = 1.0
 LAG_SECONDS: Final = 3.0
+BLOCKED_MS: Final = (8_000, 12_000)
 RENEWAL_STEP_SECONDS: Final = 2
 YEAR_SECONDS: Final = 365 * 86_400
 EXIT_SECONDS: Final = 60.0
@@ -205,6 +216,14 @@ class Injector:
         self.hit = [leader]
         await self._impair(_both_ways(self.hit, self._followers(leader)), CUT)
 
+    async def block_leader_api(self, leader: str) -> None:
+        """Block the leader's API port, as a firewall would, and leave its Raft port open."""
+        await self._block_api(leader)
+
+    async def block_follower_api(self, leader: str) -> None:
+        """Block the API port of the last follower."""
+        await self._block_api(self._followers(leader)[-1])
+
     async def lose_packets(self, _leader: str) -> None:
         """Drop a share of the packets on every link."""
         await self._impair(self._all_links(), Impairment(loss=self._random.uniform(*LOSS)))
@@ -325,6 +344,12 @@ class Injector:
     def _all_links(self) -> Iterable[tuple[str, str]]:
         return itertools.permutations([*self.cluster.replica_ids, CLIENTS], 2)
 
+    async def _block_api(self, name: str) -> None:
+        self.hit = [name]
+        senders = [*self._followers(name), CLIENTS]
+        firewall = Impairment(loss=1.0, port=self.cluster.config.replica(name).grpc.port)
+        await self._impair(itertools.product(senders, self.hit), firewall)
+
     async def _impair(self, pairs: Iterable[tuple[str, str]], impairment: Impairment) -> None:
         assert self._links is not None
         self._packets = self._links.packets
@@ -375,6 +400,8 @@ class Fault:
         fails_over: Whether it takes the leader away from a majority that keeps running.
         is_invisible: Whether every call must succeed during it.
         is_stall: Whether it stops all replicas from serving, while they keep running.
+        keeps_leases: Whether every renewed lease must outlast it, as it must outlast a stall.
+        keeps_leader: Whether it must cause no change of leader.
     """
 
     begin: Callable[[Injector, str], Awaitable[None]]
@@ -384,6 +411,8 @@ class Fault:
     fails_over: bool = True
     is_invisible: bool = False
     is_stall: bool = False
+    keeps_leases: bool = False
+    keeps_leader: bool = False
 
     @property
     def restarts(self) -> bool:
@@ -434,6 +463,22 @@ FAULTS: Final = {
     "partition-both": _network_fault(Injector.partition_both_ways, cuts=True),
     "partition-one-way": _network_fault(Injector.partition_one_way, cuts=True),
     "partition-peers": _network_fault(Injector.partition_from_peers, cuts=True),
+    BLOCKED_API: Fault(
+        Injector.block_leader_api,
+        Injector.heal,
+        links.unavailable_reason,
+        BLOCKED_MS,
+        fails_over=False,
+        keeps_leases=True,
+    ),
+    "blocked-follower-api": Fault(
+        Injector.block_follower_api,
+        Injector.heal,
+        links.unavailable_reason,
+        BLOCKED_MS,
+        fails_over=False,
+        keeps_leader=True,
+    ),
     "loss": _network_fault(Injector.lose_packets, cuts=False),
     "delay": _network_fault(Injector.delay_packets, cuts=False),
     "disk-full": Fault(Injector.fill_disk, Injector.free_disk, power.unavailable_reason),

@@ -35,10 +35,14 @@ _IDLE_SECONDS: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Impairment:
-    """The probability that a packet is lost, and the range of its delay in seconds."""
+    """The probability that a packet is lost, and the range of its delay in seconds.
+
+    If `port` is set, only the packets to that TCP port are impaired.
+    """
 
     loss: float = 0.0
     delay: tuple[float, float] = (0.0, 0.0)
+    port: int | None = None
 
 
 CUT: Final = Impairment(loss=1.0)
@@ -107,14 +111,22 @@ class Links:
                 receiver = self._names.get(packet[16:20]) if packet[0] >> 4 == 4 else None
                 if receiver is None:
                     continue
-                self.packets += 1
                 impairment = self._impaired.get((senders[device], receiver), Impairment())
+                if impairment.port not in (None, _destination_port(packet)):
+                    os.write(self._devices[receiver], packet)
+                    continue
+                self.packets += 1
                 if self._random.random() >= impairment.loss:
                     due = time.monotonic() + self._random.uniform(*impairment.delay)
                     heapq.heappush(delayed, (due, receiver, packet))
             while delayed and delayed[0][0] <= time.monotonic():
                 _, receiver, packet = heapq.heappop(delayed)
                 os.write(self._devices[receiver], packet)
+
+
+def _destination_port(packet: bytes) -> int:
+    header_bytes = 4 * (packet[0] & 0xF)
+    return int.from_bytes(packet[header_bytes + 2 : header_bytes + 4])
 
 
 def _open_device() -> int:

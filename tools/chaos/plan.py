@@ -17,6 +17,7 @@ HUNG_DISK: Final = "hung-disk"
 SLOW_DISK: Final = "slow-disk"
 SLOW_LEADER_DISK: Final = "slow-leader-disk"
 LAG: Final = "lag"
+BLOCKED_API: Final = "blocked-api"
 LATEST_RELEASE: Final = list(RELEASES)[-1]
 
 
@@ -76,7 +77,7 @@ class Plan:
             wants_more = has_others and (self.soak_seconds or rounds < self.rounds)
             if not (steps or wants_more):
                 return
-            if name == CERTIFICATES and steps:
+            if name in (CERTIFICATES, BLOCKED_API) and steps:
                 continue  # Released replicas do not survive it.
             if steps if name == UPGRADE else wants_more:
                 steps -= name == UPGRADE

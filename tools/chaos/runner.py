@@ -143,7 +143,7 @@ class _Run:
         """Run a round, with the checks that are particular to its fault."""
         workload = self._workload
         async with contextlib.AsyncExitStack() as stack:
-            if FAULTS[name].is_stall:
+            if FAULTS[name].is_stall or FAULTS[name].keeps_leases:
                 await stack.enter_async_context(self._leases.watching())
             if name == SLOW_DISK and workload.has_features:
                 admissions = expect_admissions(self._calls, workload.admin, workload.fleet)
@@ -171,6 +171,8 @@ class _Run:
         if fault.is_invisible and failed_calls:
             message = f"{failed_calls} calls failed during the fault {name}"
             self._report.add([Violation("error", "", 0, message)])
+        if fault.keeps_leader and await self._cluster.wait_leader() != leader:
+            self._report.add([Violation("error", "", 0, f"the fault {name} deposed {leader}")])
         downtime = max(gap or 0.0, calls.stalled() - stalled)
         return Round(
             name,

@@ -49,6 +49,8 @@ class SimNetwork(LocalNetwork):
         self.on_delivered: Callable[[str, str, dict[str, Any], bytes], None] = lambda *_: None
         """Called with the sender, receiver, message and encoded frame."""
         self.delivered = 0
+        self.blocked_apis: set[str] = set()
+        """The replicas whose API port neither clients nor peers can reach."""
         self._loop = loop
         self._context = contextvars.copy_context()
         self._assembler = Assembler(

@@ -33,6 +33,8 @@ from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.gossip import Gossip
 from raftalloc.service.peers.skipped_entries import SkipCoordinator
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
+from tools.simulation.api_ports import SimForwarder, run_probes
+from tools.simulation.faults import kinds
 from tools.simulation.oracles.paused_state import GuardedGate
 from tools.support.memory_store import MemoryStore
 
@@ -202,6 +204,7 @@ class ReplicaProcess:
         self._host = host
         self._content_entries = content_entries
         self._observers = observers
+        self._has_probes = kinds.BLOCKED_API in plan.names
         host.store.clock = host.clock
         host.network.clocks[replica_id] = host.clock
         host.disk.timers = host.clock
@@ -320,7 +323,16 @@ class ReplicaProcess:
         await self.raft.start()
         await self.ticker.start()
         self._event_repair.start()
+        if self._has_probes:
+            forwarder = SimForwarder(self.clock, self._reaches_api)
+            probes = run_probes(self.raft, forwarder, self.proposer, self.cluster_clock.outages)
+            self.clock.spawn(probes, f"probes-{self.replica_id}")
         self.is_open = True
+
+    def _reaches_api(self, replica_id: str) -> bool:
+        network = self._host.network
+        is_blocked = replica_id in network.blocked_apis
+        return not is_blocked and network.is_reachable(self.replica_id, replica_id)
 
     async def change_membership(self, action: str, replica_id: str) -> None:
         """Request a membership change: add, remove or replace."""

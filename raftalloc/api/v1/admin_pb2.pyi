@@ -125,6 +125,7 @@ class StatusResponse(_message.Message):
     HISTORY_SHORTENED_FIELD_NUMBER: _builtins.int
     REFUSES_NEW_WORK_FIELD_NUMBER: _builtins.int
     CATCHING_UP_FIELD_NUMBER: _builtins.int
+    CONFIGURED_REPLICAS_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     cluster_id: _builtins.str
     address: _builtins.str
@@ -246,6 +247,10 @@ class StatusResponse(_message.Message):
     def full_tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullTable]:
         """The tables that are at least 90% full and will not shrink by themselves."""
 
+    @_builtins.property
+    def configured_replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """The IDs and addresses in this replica's cluster.toml, which may differ from the membership."""
+
     def __init__(
         self,
         *,
@@ -303,10 +308,11 @@ class StatusResponse(_message.Message):
         history_shortened: _builtins.bool = ...,
         refuses_new_work: _builtins.bool = ...,
         catching_up: _builtins.str = ...,
+        configured_replicas: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "configured_replicas", b"configured_replicas", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -352,10 +358,31 @@ class Replica(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnreachableAddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     SELF_FIELD_NUMBER: _builtins.int
     LEARNER_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_ADDRESSES_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     address: _builtins.str
     """The gRPC address, as `host:port`."""
@@ -363,6 +390,12 @@ class Replica(_message.Message):
     """Whether this is the responding replica."""
     learner: _builtins.bool
     """Whether the replica is a learner, which neither votes nor counts toward a quorum."""
+    @_builtins.property
+    def unreachable_addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The addresses at which the leader gets no answer from the member, under the keys `grpc` and `raft`.
+        Only the leader reports them.
+        """
+
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
         *,
@@ -370,10 +403,11 @@ class Replica(_message.Message):
         address: _builtins.str = ...,
         self: _builtins.bool = ...,
         learner: _builtins.bool = ...,
+        unreachable_addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "learner", b"learner", "replica_id", b"replica_id", "self", b"self"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "learner", b"learner", "replica_id", b"replica_id", "self", b"self", "unreachable_addresses", b"unreachable_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -692,6 +726,26 @@ class Member(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnreachableAddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     RAFT_ADDRESS_FIELD_NUMBER: _builtins.int
@@ -702,6 +756,7 @@ class Member(_message.Message):
     HEARD_MS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     STRANGER_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_ADDRESSES_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     address: _builtins.str
     """The gRPC address, as `host:port`."""
@@ -724,6 +779,12 @@ class Member(_message.Message):
     """Whether the member is responding from a different data directory. If so, it does not count
     toward a quorum until ReplaceReplica is called.
     """
+    @_builtins.property
+    def unreachable_addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The addresses at which the leader gets no answer from the member, under the keys `grpc` and `raft`.
+        A learner is not promoted until both answer.
+        """
+
     def __init__(
         self,
         *,
@@ -737,10 +798,11 @@ class Member(_message.Message):
         heard_ms: _builtins.int = ...,
         incarnation: _builtins.str = ...,
         stranger: _builtins.bool = ...,
+        unreachable_addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "heard_ms", b"heard_ms", "http_address", b"http_address", "incarnation", b"incarnation", "leader", b"leader", "match_index", b"match_index", "raft_address", b"raft_address", "replica_id", b"replica_id", "stranger", b"stranger", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "heard_ms", b"heard_ms", "http_address", b"http_address", "incarnation", b"incarnation", "leader", b"leader", "match_index", b"match_index", "raft_address", b"raft_address", "replica_id", b"replica_id", "stranger", b"stranger", "unreachable_addresses", b"unreachable_addresses", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

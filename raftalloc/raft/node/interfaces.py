@@ -24,6 +24,8 @@ class NodeHooks:
         may_apply: Returns whether an index can be applied yet. Polled again on the next tick.
         on_membership_change: Receives the members before and after a committed change, on the
             leader that made it. Must not raise.
+        api_outage_seconds: Returns how long this follower has been unable to reach the leader's API.
+        is_reachable: Returns whether a member's addresses answer this leader.
     """
 
     build_gossip: Callable[[], bytes] = bytes
@@ -31,6 +33,8 @@ class NodeHooks:
     skip: Callable[[int, bytes], object] = lambda _index, _entry: None
     may_apply: Callable[[int], bool] = lambda _index: True
     on_membership_change: Callable[[Configuration, Configuration], None] = lambda _old, _new: None
+    api_outage_seconds: Callable[[], float] = float
+    is_reachable: Callable[[str], bool] = lambda _replica_id: True
 
 
 class NoSnapshotMachine:

@@ -25,6 +25,7 @@ from raftalloc.errors import (
 from raftalloc.raft import membership
 from raftalloc.raft.config import DEFAULT_TIMING, check_addresses, check_timing
 from raftalloc.raft.node.driver import TICK_SECONDS, Driver
+from raftalloc.raft.node.incident_log import REQUESTED, SHUTDOWN, SLOW_DISK, IncidentLog
 from raftalloc.raft.node.interfaces import NodeHooks, NoSnapshotMachine
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
@@ -144,6 +145,9 @@ class RaftNode:
         self.driver = Driver(clock, alone=len(peers) == 1, tick=self._tick, on_error=self.fail)
         self.on_leader_ready: Callable[[], None] = lambda: None
         """Called when this replica becomes ready to accept proposals."""
+        self.incidents = IncidentLog(replica_id, clock)
+        self._announced = ""
+        self._led_term = 0
         self._was_raft_leader = False
         self._was_ready_leader = False
         self._active_transfer: object | None = None
@@ -271,6 +275,27 @@ class RaftNode:
         """Return (match index, seconds since last response) for each peer. Leader only."""
         return self._core.progress() if self._core is not None and self.is_leader else {}
 
+    def api_outages(self) -> dict[str, float]:
+        """Return `Successors.api_outages`. Leader only."""
+        return (
+            self._core.successors.api_outages() if self._core is not None and self.is_leader else {}
+        )
+
+    def raft_address(self, member: RaftMember) -> str:
+        """Return the address that this replica dials: `cluster.toml` takes precedence over the log."""
+        return (membership.find_member(self.initial_members, member.replica_id) or member).raft
+
+    def probe_raft_address(self, replica_id: str) -> bool:
+        """Return whether a member has answered at its Raft address. If not, try it in the background."""
+        return self._core is not None and self._core.gate.probe_address(replica_id)
+
+    def announce(self, cause: str) -> None:
+        """Give all replicas' logs the cause of a coming transfer or shutdown. A shutdown is final."""
+        if self._core is not None and self._announced != SHUTDOWN:
+            self._announced = cause
+            self.incidents.on_announcement(self.replica_id, cause)
+            self._core.gate.announce(cause)
+
     @property
     def is_member(self) -> bool:
         """Whether this replica is a voter or a learner. False after its disk was wiped."""
@@ -354,7 +379,7 @@ class RaftNode:
         """Whether this leader rejects proposals because it is transferring leadership."""
         return self._active_transfer is not None
 
-    async def transfer_leadership(self, to_replica_id: str) -> str:
+    async def transfer_leadership(self, to_replica_id: str, cause: str = REQUESTED) -> str:
         """Transfer leadership and return the new leader's id.
 
         An empty `to_replica_id` selects the best voter. This replica serves until the target has
@@ -372,6 +397,7 @@ class RaftNode:
         deadline = self.clock.monotonic() + seconds
         transfer = object()
         is_requested = False
+        self.announce(cause)
         try:
             while self.clock.monotonic() < deadline:
                 self._require_running()
@@ -383,6 +409,8 @@ class RaftNode:
         finally:
             if self._active_transfer is transfer:
                 self._active_transfer = None
+            if self.role == "leader":
+                self.announce("")
         raise Unavailable(
             f"leadership transfer timed out after {seconds:.0f} s; "
             "check that the target replica is running and caught up"
@@ -397,7 +425,7 @@ class RaftNode:
     async def _yield_to_faster_disks(self) -> None:
         logger.warning("replica %s has a slow disk; transferring leadership", self.replica_id)
         try:
-            await self.transfer_leadership("")
+            await self.transfer_leadership("", SLOW_DISK)
         except RaftallocError as error:
             logger.warning("leadership transfer failed: %s", error)
 
@@ -493,6 +521,7 @@ class RaftNode:
             self._on_connections_changed(core)
         core.tick()
         self._gossip(core)
+        self._log_incidents(core)
         if core.successors.should_yield_to_faster_disks():
             self.spawn(self._yield_to_faster_disks())
         if self._has_leader():
@@ -511,6 +540,14 @@ class RaftNode:
         if core.has_pending_work:
             return 0.0 if self._was_raft_leader else CATCH_UP_PAUSE_SECONDS
         return core.seconds_until_due
+
+    def _log_incidents(self, core: RaftCore) -> None:
+        self.incidents.observe_peers(core.configurations.peers, core.raft.connected)
+        if core.raft.is_leader:
+            self._led_term = core.raft.term
+        elif self._was_raft_leader and not self.is_removed:
+            self.incidents.on_stepped_down(core.explain_step_down(self._led_term))
+        self.incidents.observe_leader(core.leader_id, core.raft.term)
 
     def _on_connections_changed(self, core: RaftCore) -> None:
         self._connected = frozenset(core.raft.connected)

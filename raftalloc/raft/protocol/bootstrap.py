@@ -173,9 +173,10 @@ class Bootstrap:
                 and member.replica_id not in self._greetings
             ]
             logger.warning(
-                "replica %s is not a cluster member yet: bootstrap needs all initial replicas "
-                "running and empty (no response from: %s); if this replica lost its disk, "
-                "run `raftalloc replica replace`",
+                "replica %s has not joined the cluster (no greeting from: %s); %s",
                 self._replica_id,
                 ", ".join(missing) or "none",
+                membership.advise_joining(
+                    self._replica_id, has_leader=self._raft.leader is not None
+                ),
             )

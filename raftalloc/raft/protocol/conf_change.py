@@ -93,7 +93,7 @@ class ConfChanger:
         return index
 
     def reconcile(self) -> None:
-        """Promote a caught-up learner, or step down if removed. Leader only."""
+        """Promote a learner that is reachable and has caught up, or step down if removed. Leader only."""
         raft = self._raft
         configurations = self._configurations
         members = configurations.members
@@ -112,7 +112,9 @@ class ConfChanger:
             self._promote(raft.self_node, self._journal.incarnation)
             return
         for node in configurations.peers.values():
-            if node not in voter_ids and self._has_caught_up(node):
+            if node in voter_ids or not self._successors.is_reachable(node):
+                continue
+            if self._has_caught_up(node):
                 self._promote(node, configurations.reported_incarnations[node.id])
                 return
 

@@ -77,7 +77,7 @@ class RaftCore:
             snapshots=self.snapshot_sender,
         )
         self.lag = lag = LagMeter(raft, journal.syncs)
-        self.successors = successors = Successors(raft, configurations, journal.syncs)
+        self.successors = successors = Successors(raft, configurations, journal.syncs, host)
         self.conf_changer = ConfChanger(raft, journal, configurations, replicator, successors)
         self.applier = applier = Applier(raft, journal, host, configurations, replicator)
         self.interim_leader = InterimLeader(raft, journal, applier, lag, successors)
@@ -92,6 +92,7 @@ class RaftCore:
             election=election,
             applier=applier,
             lag=lag,
+            host=host,
         )
         self.snapshot_receiver = SnapshotReceiver(
             raft,
@@ -160,6 +161,16 @@ class RaftCore:
     def is_alone(self) -> bool:
         """Whether this replica knows no other member."""
         return not self.configurations.peers
+
+    def explain_step_down(self, led_term: int) -> str:
+        """Return why this replica has just stopped leading."""
+        if self.raft.term > led_term:
+            return "another replica began an election"
+        if self.election.is_disk_hung():
+            return "its disk hangs"
+        if self.applier.needed_snapshot_index or self.lag.is_behind():
+            return "its state is behind its log"
+        return "a majority stopped responding"
 
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer."""

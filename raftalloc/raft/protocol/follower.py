@@ -7,7 +7,7 @@ response. `Follower` adds the following, with ids from docs/internals/consensus.
 - S2: The log is truncated only on a conflict, and never at or below the commit index.
 - S3: Responses carry the term.
 - A3: Log repair skips a whole conflicting term at a time.
-- Responses report lag and a slow disk (`successors`), and a slow sync does not silence them.
+- Responses report lag, a slow disk and an unreachable API (`successors`), and a slow sync does not silence them.
 
 `transport.messages` defines the messages. `next_node_idx` is the AppendEntries response.
 """
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.protocol.configurations import Configurations
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
     from raftalloc.raft.protocol.election import Election
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.protocol.lag import LagMeter
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
@@ -51,6 +52,7 @@ class Follower:
         election: Election,
         applier: Applier,
         lag: LagMeter,
+        host: Host,
     ) -> None:
         self._raft = raft
         self._journal = journal
@@ -59,6 +61,7 @@ class Follower:
         self._election = election
         self._applier = applier
         self._lag = lag
+        self._host = host
 
     def on_append(self, node: Peer, message: Message) -> None:
         """Handle an AppendEntries message and respond."""
@@ -95,6 +98,8 @@ class Follower:
         sync_seconds = max(syncs.typical_seconds, syncs.writing_seconds)
         if sync_seconds > _SYNC_REPORTED_SECONDS:
             response["sync_ms"] = round(1000 * sync_seconds)
+        if outage_seconds := self._host.hooks.api_outage_seconds():
+            response["api_outage_ms"] = round(1000 * outage_seconds)
 
     def _is_sync_slow(self) -> bool:
         """A hung disk stays silent, so that a leader that cannot commit steps down."""

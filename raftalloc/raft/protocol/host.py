@@ -41,6 +41,10 @@ class ServiceHooks(Protocol):
 
     def on_membership_change(self, before: Configuration, after: Configuration, /) -> None: ...
 
+    def api_outage_seconds(self) -> float: ...
+
+    def is_reachable(self, replica_id: str, /) -> bool: ...
+
 
 class Host(Protocol):
     """Implemented and documented by `node.member.RaftNode`."""

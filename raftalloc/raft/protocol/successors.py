@@ -1,8 +1,8 @@
 """Choose the follower that takes over from this leader.
 
 pysyncobj would choose by the entries received, although a follower may have applied few of them.
-Followers therefore report their lag and the speed of their disk in their responses. A healthy
-follower omits both, as do earlier releases.
+Followers therefore report their lag and the speed of their disk in their responses, and how long the
+leader's API has been unreachable. A healthy follower omits all three, as do earlier releases.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.membership import Peer
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.configurations import Configurations
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.sync_meter import SyncMeter
 
@@ -24,6 +25,8 @@ SLOWEST_DISK_SECONDS: Final = 3.0
 """How long a leader's disk must be the slowest before it transfers leadership."""
 TRANSFER_INTERVAL_SECONDS: Final = 30.0
 """Limits these transfers, in case leading is what makes a disk slow."""
+API_WITNESSES_MIN: Final = 2
+"""If only one follower cannot reach the leader's API, its own route may be at fault."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -38,10 +41,13 @@ class _Health:
 class Successors:
     """The leader's view of which voters could serve in its place."""
 
-    def __init__(self, raft: Adapter, configurations: Configurations, syncs: SyncMeter) -> None:
+    def __init__(
+        self, raft: Adapter, configurations: Configurations, syncs: SyncMeter, host: Host
+    ) -> None:
         self._raft = raft
         self._configurations = configurations
         self._syncs = syncs
+        self._host = host
         self._responses: dict[Peer, Message] = {}
         self._slowest_since: float | None = None
         self._next_transfer_at = float("-inf")
@@ -56,10 +62,29 @@ class Successors:
         milliseconds: int = self._responses.get(node, {}).get("sync_ms", 0)
         return milliseconds / 1000
 
+    def is_reachable(self, node: Peer) -> bool:
+        """Return whether a member's addresses answer this leader."""
+        return self._host.hooks.is_reachable(node.id)
+
+    def api_outages(self) -> dict[str, float]:
+        """Return the seconds for which each voter has failed to reach this leader's API, the best first.
+
+        The result is empty unless most of the responding voters have failed.
+        """
+        voters = self._ranked_voters()
+        outages = {
+            node.id: outage_ms / 1000
+            for node in voters
+            if (outage_ms := self._responses[node].get("api_outage_ms"))
+        }
+        is_confirmed = len(outages) >= API_WITNESSES_MIN and 2 * len(outages) > len(voters)
+        return outages if is_confirmed else {}
+
     def current_voters(self, replica_id: str = "") -> list[Peer]:
         """Return the voters that could serve at once, the best first, or only the named one."""
         named = [node for node in self._ranked_voters() if replica_id in ("", node.id)]
-        return [node for node in named if not self._health(node).is_behind]
+        current = [node for node in named if not self._health(node).is_behind]
+        return list(filter(self.is_reachable, current)) or current
 
     def request_campaign(self, replica_id: str = "") -> bool:
         """Ask the named voter, or the best, to campaign. Return False unless it is current."""
@@ -88,7 +113,14 @@ class Successors:
         if not (self._syncs.is_slow and self._raft.is_ready_leader):
             return False
         fast_seconds = self._syncs.typical_seconds / FASTER_DISK_RATIO
-        faster = [node for node in self.current_voters() if self.sync_seconds(node) < fast_seconds]
+        faster = [
+            node
+            for node in self._ranked_voters()
+            if self.sync_seconds(node) < fast_seconds and not self._health(node).is_behind
+        ]
+        # A successor with an unreachable API would pass leadership back.
+        if not any(map(self.is_reachable, faster)):
+            return False
         return 2 * len(faster) > len(self._configurations.voter_ids)
 
     def _ranked_voters(self) -> list[Peer]:

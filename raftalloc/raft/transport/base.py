@@ -24,6 +24,9 @@ class Transport:
         self._on_event: Callable[[], None] = lambda: None
         self.on_messages_delivered: Callable[[], None] = lambda: None
         """Called after all messages that arrived together have been delivered."""
+        self.on_announcement: Callable[[str, str], None] = lambda _replica_id, _cause: None
+        """Receives the cause that a peer passed to `announce`, or "" for a new connection."""
+        self.on_connection_lost: Callable[[str, str], None] = lambda _replica_id, _problem: None
         self._on_error: Callable[[Exception], None] | None = None
         self._on_message: Callable[[Any, Message], None] | None = None
         self._on_connected: Callable[[Any], None] | None = None
@@ -58,6 +61,13 @@ class Transport:
         The kernel answers, so a busy or paused process still counts as reachable.
         """
         return True
+
+    def probe_address(self, replica_id: str) -> bool:  # noqa: ARG002 - for the overrides
+        """Return whether a peer has answered at its address. If not, try it in the background."""
+        return True
+
+    def announce(self, cause: str) -> None:
+        """Tell the connected peers why this replica is about to stop leading or running."""
 
     def deliver(self, node: Any, message: Message) -> bool:
         """Pass a message to Raft. Return False if Raft has stopped or failed to handle it."""

@@ -81,6 +81,7 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "full": optional(FLAG),
         "lag_ms": optional(COUNT),
         "sync_ms": optional(COUNT),
+        "api_outage_ms": optional(COUNT),
         "inc": optional(INCARNATION),
     },
     "request_vote": {"term": COUNT, "last_log_index": COUNT, "last_log_term": COUNT},
@@ -148,7 +149,7 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "to": NAME,
         "term": optional(COUNT),
     },
-    "ping": {},
+    "ping": {"leaving": optional(NAME)},
 }
 
 FIELDS: Final[Mapping[str, frozenset[str]]] = {

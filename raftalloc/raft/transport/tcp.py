@@ -47,6 +47,10 @@ REDIAL_SECONDS_MAX: Final = 0.3
 """Kept short, because attempts are cheap and a restarted member waits to be dialled."""
 LOG_SECONDS: Final = 10.0
 """Minimum interval between log lines with the same reason."""
+_ROUTINE_REASONS: Final = frozenset(
+    ("unreachable", "closed", "hung_up", "silent", "too_slow", "replaced", "moved", "removed")
+)
+"""These follow from any restart or outage of a peer, which `IncidentLog` reports once."""
 
 
 class TcpTransport(Transport):
@@ -95,6 +99,8 @@ class TcpTransport(Transport):
         self._redials: dict[str, Timer] = {}
         self._failures: dict[str, int] = {}
         self._disconnected_since: dict[str, float] = {}
+        self._answered_at: dict[str, tuple[str, int]] = {}
+        """The address at which each peer last accepted a connection from this replica."""
         self._outdated: list[str] = []
         """The peers whose connection used replaced TLS files at the last check."""
         self._logged_at: dict[tuple[str, str], float] = {}
@@ -145,6 +151,23 @@ class TcpTransport(Transport):
         connection = self._established.get(node.id)
         return connection is None or connection.probe_host(self._ping)
 
+    def probe_address(self, replica_id: str) -> bool:
+        """Dial even a connected peer, because a connection that it opened proves no address."""
+        node = self._nodes.get(replica_id)
+        if node is None:
+            return False
+        if self._answered_at.get(replica_id) == node.address:
+            return True
+        if replica_id in self._established and replica_id not in self._dialling:
+            self._connect(replica_id)
+        return False
+
+    def announce(self, cause: str) -> None:
+        """Send the cause in a ping, since earlier releases warn of an unknown message type."""
+        frame = self._encoder.encode_frame({"type": "ping", "leaving": cause})
+        for connection in list(self._established.values()):
+            connection.send([frame])
+
     def addNode(self, node: Any) -> None:  # noqa: N802
         """Add a member or update its address."""
         previous = self._nodes.get(node.id)
@@ -161,7 +184,7 @@ class TcpTransport(Transport):
     def dropNode(self, node: Any) -> None:  # noqa: N802
         """Remove and disconnect a member."""
         self._disconnect(node.id, "removed")
-        for by_peer in (self._nodes, self._failures, self._disconnected_since):
+        for by_peer in (self._nodes, self._failures, self._disconnected_since, self._answered_at):
             by_peer.pop(node.id, None)
 
     def destroy(self) -> None:
@@ -239,6 +262,9 @@ class TcpTransport(Transport):
         self._established[connection.peer] = connection
         if connection.peer not in self._nodes:
             self._non_members.add(connection.peer)
+        elif connection.dialled:
+            self._answered_at[connection.peer] = self._nodes[connection.peer].address
+        self.on_announcement(connection.peer, "")
         self.notify_connected(connection.peer)
 
     def on_peer_message(self, connection: PeerConnection, message: dict[str, Any]) -> None:
@@ -247,6 +273,8 @@ class TcpTransport(Transport):
         if self._is_revoked(connection):
             connection.close("revoked", "the peer's certificate has been revoked")
             return
+        if kind == "ping" and "leaving" in message:
+            self.on_announcement(connection.peer, message["leaving"])
         if kind in ("ping", "hello"):
             return
         node = self._nodes.get(connection.peer) or self._non_members.admit_message(
@@ -284,6 +312,7 @@ class TcpTransport(Transport):
             self._non_members.remove(peer)
             if peer in self._nodes:
                 self._disconnected_since[peer] = self._clock.monotonic()
+            self.on_connection_lost(peer, problem)
             self.notify_disconnected(peer)
         if was_established or connection.dialled:
             self._dial_later(connection.dialled or peer)
@@ -401,5 +430,5 @@ class TcpTransport(Transport):
         now = self._clock.monotonic()
         if now - self._logged_at.get((kind, reason), -LOG_SECONDS) >= LOG_SECONDS:
             self._logged_at[kind, reason] = now
-            level = logging.DEBUG if reason in ("unreachable", "closed") else logging.WARNING
+            level = logging.DEBUG if reason in _ROUTINE_REASONS else logging.WARNING
             logger.log(level, "Raft transport: %s (%s): %s", kind, reason, text)

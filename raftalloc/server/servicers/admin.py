@@ -65,6 +65,7 @@ class AdminServicer(ReplicasServicer):
         gossip: Gossip,
         credentials: ReplicaCredentials | None,
         forwarding: Forwarding,
+        unreachable_addresses: Callable[[str], Mapping[str, str]],
         writer: Writer,
         clock: Clock,
         cluster_clock: ClusterClock,
@@ -84,6 +85,7 @@ class AdminServicer(ReplicasServicer):
         self._gossip = gossip
         self._credentials = credentials
         self._forwarding = forwarding
+        self._unreachable_addresses = unreachable_addresses
         self._writer = writer
         self._clock = clock
         self._cluster_clock = cluster_clock
@@ -138,6 +140,7 @@ class AdminServicer(ReplicasServicer):
             version=self._version,
             uptime_ms=int((self._clock.monotonic() - self._started) * 1000),
             replicas=self._replicas(),
+            configured_replicas=self._configured_replicas(),
             grants_total=state.token,
             divergence="" if digests.divergence is None else str(digests.divergence),
             agreed_index=digests.agreed_index,
@@ -339,6 +342,17 @@ class AdminServicer(ReplicasServicer):
                 return str(replica.http)
         return ""
 
+    def _configured_replicas(self) -> list[admin_pb2.Member]:
+        return [
+            admin_pb2.Member(
+                replica_id=replica.replica_id,
+                address=str(replica.grpc),
+                raft_address=str(replica.raft),
+                http_address=str(replica.http),
+            )
+            for replica in self._config.replicas
+        ]
+
     def _replicas(self) -> list[admin_pb2.Replica]:
         local_id = self._leadership.replica_id
         learners = {member.replica_id for member in self._consensus.members if not member.is_voter}
@@ -348,6 +362,7 @@ class AdminServicer(ReplicasServicer):
                 address=address,
                 self=replica_id == local_id,
                 learner=replica_id in learners,
+                unreachable_addresses=self._unreachable_addresses(replica_id),
             )
             for replica_id, address in self._leadership.addresses.items()
         ]

@@ -16,6 +16,8 @@ from raftalloc.security.names import is_dialable, is_ip_address
 from raftalloc.server import validation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
     from raftalloc.config import Config
     from raftalloc.runtime.ports import Consensus
     from raftalloc.server.rpc import Call
@@ -33,6 +35,7 @@ class ReplicasServicer:
 
     _config: Config
     _consensus: Consensus
+    _unreachable_addresses: Callable[[str], Mapping[str, str]]
 
     async def ListReplicas(
         self, request: admin_pb2.ListReplicasRequest, call: Call
@@ -51,6 +54,7 @@ class ReplicasServicer:
                     progress.get(member.replica_id, (last, 0.0)),
                     is_leader=member.replica_id == leader_id,
                     incarnation_mismatch=member.replica_id in mismatched,
+                    unreachable_addresses=self._unreachable_addresses(member.replica_id),
                 )
                 for member in consensus.committed_members
             ],
@@ -107,7 +111,12 @@ class ReplicasServicer:
 
 
 def _member_to_proto(
-    member: RaftMember, progress: tuple[int, float], *, is_leader: bool, incarnation_mismatch: bool
+    member: RaftMember,
+    progress: tuple[int, float],
+    *,
+    is_leader: bool,
+    incarnation_mismatch: bool,
+    unreachable_addresses: Mapping[str, str],
 ) -> admin_pb2.Member:
     return admin_pb2.Member(
         replica_id=member.replica_id,
@@ -120,6 +129,7 @@ def _member_to_proto(
         heard_ms=int(progress[1] * 1000),
         incarnation=member.incarnation.hex(),
         stranger=incarnation_mismatch,
+        unreachable_addresses=unreachable_addresses,
     )
 
 

@@ -18,6 +18,8 @@ from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.pings import URGENT_PING_AFTER_S
 from raftalloc.client.rpc.status import DELAY, NEVER_SENT, PING_AFTER, parse_trailers
 from raftalloc.errors import NoLeader, OutcomeUnknown, Unavailable
+from raftalloc.raft.membership import parse_address
+from raftalloc.runtime.system import accepts_connections
 from raftalloc.server.rpc import (
     AUTHORIZATION,
     BULK_BYTES_MIN,
@@ -150,19 +152,26 @@ class Forwarder:
             if address != leader and not scope.expired():
                 scope.reschedule(0)
 
-    async def can_connect(self, address: str) -> bool:
-        """Return whether a connection to `address` is open, after trying to open one."""
+    async def answers(self, address: str, seconds: float) -> bool:
+        """Return whether `address` answers a health check in time, whatever its status."""
         channels = self._channels_to(address)
         if self.certificate_problem(address):  # The channel was idle while another replica led.
             channels.renew()
         with channels.current() as channel:
             try:
-                if not channel.is_connected():
-                    await channel.unary(_HEALTH_CHECK)(b"", timeout=_PROBE_SECONDS)
+                await channel.unary(_HEALTH_CHECK)(b"", timeout=seconds)
             except grpc.aio.AioRpcError as error:
                 channels.recover(channel, error)
                 return False
         return True
+
+    def is_connected(self, address: str) -> bool:
+        """Return whether gRPC considers the connection open, as it does long after packets stop."""
+        return self._channels_to(address).current().is_connected()
+
+    async def accepts_connections(self, address: str, seconds: float) -> bool:
+        """Return whether the host at `address` completes a new TCP handshake in time."""
+        return await accepts_connections(*parse_address(address), seconds)
 
     def certificate(self, address: str) -> bytes:
         """Return the certificate presented to `address`: the old one until it accepts a renewal."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Final
@@ -17,6 +18,8 @@ from raftalloc.core.query.pools import pools as pool_views
 from raftalloc.core.query.reservations import count_at_risk, count_unbooked
 from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
+from raftalloc.raft.membership import advise_joining
+from raftalloc.raft.node.incident_log import SHUTDOWN
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.auth.authorizer import Authorizer
@@ -52,6 +55,7 @@ from raftalloc.server.transport.intake import Intake
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.transport.leader_probe import LeaderProbe
 from raftalloc.server.transport.long_polls import LongPolls
+from raftalloc.server.transport.member_probe import MemberProbe
 from raftalloc.server.wiring.components import ComponentBuilder
 from raftalloc.server.wiring.credentials import load_credentials
 from raftalloc.server.wiring.gauges import register_state_gauges
@@ -96,6 +100,7 @@ class RunningReplica:
         components: Components,
         dispatcher: Dispatcher,
         leader_probe: LeaderProbe,
+        member_probe: MemberProbe,
         metrics: Metrics,
         clock: Clock,
     ) -> None:
@@ -106,6 +111,7 @@ class RunningReplica:
         self.failure: BaseException | None = None
         self.credentials = components.credentials
         self.leader_probe = leader_probe
+        self.member_probe = member_probe
         self.gate = components.engine.gate
         self._engine = components.engine
         self._consensus = components.consensus
@@ -168,10 +174,8 @@ class RunningReplica:
         if self._stalls.problem:
             return self._stalls.problem
         if not self._consensus.is_member:
-            return (
-                "this replica has not joined the cluster; for a new cluster, start all replicas; "
-                f"after data loss, run `raftalloc replica replace {self.replica_id}`"
-            )
+            remedy = advise_joining(self.replica_id, has_leader=self.knows_leader)
+            return f"this replica has not joined the cluster; {remedy}"
         if (
             not self._consensus.leader_id
             or self._consensus.leaderless_seconds > LEADER_LOST_SECONDS
@@ -258,6 +262,10 @@ class RunningReplica:
         """Run work that blocks the event loop, without losing leadership."""
         await self._consensus.run_blocking(work)
 
+    def announce_shutdown(self) -> None:
+        """Tell the peers, so that they do not log the disconnection as a failure."""
+        self._consensus.announce(SHUTDOWN)
+
     async def transfer_leadership(self) -> None:
         """Transfer leadership, if held, so that clients need not wait for an election."""
         if (
@@ -267,11 +275,9 @@ class RunningReplica:
         ):
             return
         try:
-            leader_id = await self._consensus.transfer_leadership("")
+            await self._consensus.transfer_leadership("")
         except RaftallocError as error:
             log.info("leadership transfer failed", why=str(error))
-        else:
-            log.info("transferred leadership", leader=leader_id)
 
     def end_streams(self) -> None:
         """End all watch streams, which would otherwise block shutdown."""
@@ -340,10 +346,12 @@ async def open_replica(
             tracer,
             credentials=credentials,
         ).open(directory)
-        dispatcher, probe = _build_dispatcher(
+        dispatcher, leader_probe, member_probe = _build_dispatcher(
             config, ports, components, metrics, exit_stack, tracer
         )
-        replica = RunningReplica(replica_id, components, dispatcher, probe, metrics, ports.clock)
+        replica = RunningReplica(
+            replica_id, components, dispatcher, leader_probe, member_probe, metrics, ports.clock
+        )
         replica.failure = failures[0] if failures else None
         metrics.register_gauges(replica.sample)
         register_state_gauges(metrics, components, directory)
@@ -358,7 +366,7 @@ def _build_dispatcher(
     metrics: Metrics,
     exit_stack: AsyncExitStack,
     tracer: Tracer | None,
-) -> tuple[Dispatcher, LeaderProbe]:
+) -> tuple[Dispatcher, LeaderProbe, MemberProbe]:
     interceptor = (partial(TracedInterceptor, tracer) if tracer else CallInterceptor)(
         metrics=metrics,
         clock=ports.clock,
@@ -373,7 +381,7 @@ def _build_dispatcher(
     quarantine = components.quarantine
     consensus = components.consensus
     historical = HistoricalReads(components.past_states, components.clock)
-    probe = LeaderProbe(components.leadership, forwarder)
+    leader_probe, member_probe = _build_probes(components, forwarder)
     room = WaitingRoom(
         engine=components.engine,
         consensus=consensus,
@@ -382,7 +390,9 @@ def _build_dispatcher(
         cluster_clock=components.clock,
     )
     exit_stack.push_async_callback(room.close)
-    rpcs = build_rpc_table(_build_servicers(config, ports, components, historical, probe, room))
+    rpcs = build_rpc_table(
+        _build_servicers(config, ports, components, historical, leader_probe, member_probe, room)
+    )
 
     def closed_reason() -> str:
         # A leader with a hung disk steps down if another replica can take over.
@@ -423,7 +433,26 @@ def _build_dispatcher(
             components.engine, authorizer, components.leadership, components.proposer
         ),
     )
-    return dispatcher, probe
+    return dispatcher, leader_probe, member_probe
+
+
+def _build_probes(components: Components, forwarder: Forwarder) -> tuple[LeaderProbe, MemberProbe]:
+    """Create the probes of the other replicas' addresses, and give Raft their results."""
+    consensus = components.consensus
+    leader_probe = LeaderProbe(components.leadership, forwarder)
+    member_probe = MemberProbe(
+        consensus=consensus,
+        leadership=components.leadership,
+        forwarder=forwarder,
+        proposer=components.proposer,
+        outages=components.clock.outages,
+    )
+    consensus.hooks = replace(
+        consensus.hooks,
+        api_outage_seconds=leader_probe.outage_seconds,
+        is_reachable=member_probe.is_reachable,
+    )
+    return leader_probe, member_probe
 
 
 def _build_servicers(
@@ -431,7 +460,8 @@ def _build_servicers(
     ports: Ports,
     components: Components,
     historical: HistoricalReads,
-    probe: LeaderProbe,
+    leader_probe: LeaderProbe,
+    member_probe: MemberProbe,
     room: WaitingRoom,
 ) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
@@ -497,7 +527,8 @@ def _build_servicers(
             leadership=components.leadership,
             gossip=components.gossip,
             credentials=components.credentials,
-            forwarding=probe,
+            forwarding=leader_probe,
+            unreachable_addresses=member_probe.unreachable_addresses,
             writer=writer,
             clock=ports.clock,
             version=installed_version(),

@@ -128,6 +128,7 @@ def main() -> None:
     """Serve until standard input closes."""
     # The replica handles Ctrl-C and then closes the worker's input.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     os.nice(NICENESS)
     gc.freeze()  # Scanning the imported modules would slow every full collection, and the exit.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_AS)

@@ -3,6 +3,7 @@
 The leader marks each moment at which it could take a renewal into a log entry. A longer interval
 between two marks than `LATENCY_SECONDS` is a stall, whatever its cause: a paused process, a lack of
 CPU, a hung disk, a long step of the state machine, an unreachable quorum or a slow leadership transfer.
+The time in which its API port was unreachable is added to the next mark.
 
 Only the excess over `LATENCY_SECONDS` counts. Time therefore passes even for a leader that stalls
 again and again, and abandoned leases still expire.
@@ -36,6 +37,7 @@ class OutageMeter:
         self._marked_at: float | None = None
         self._stalled_at = 0.0
         self._total_seconds = 0.0
+        self._unreachable_seconds = 0.0
         self._long_seconds = 0.0
         self._short_seconds = 0.0
 
@@ -71,14 +73,20 @@ class OutageMeter:
     def start(self) -> None:
         """Begin a term. Its first entry compensates for all earlier time."""
         self._marked_at = self._clock.monotonic()
+        self._unreachable_seconds = 0.0
         self.clear()
+
+    def record_unreachable(self, seconds: float) -> None:
+        """Count time in which the leader ran, but no renewal could reach it."""
+        self._unreachable_seconds += seconds
 
     def mark(self) -> None:
         """Record that the leader can serve now, which ends any stall."""
         if self._marked_at is None:
             return
         now = self._clock.monotonic()
-        stall = now - self._marked_at - LATENCY_SECONDS
+        stall = max(now - self._marked_at - LATENCY_SECONDS, self._unreachable_seconds)
+        self._unreachable_seconds = 0.0
         self._marked_at = now
         if stall <= 0:
             if now - self._stalled_at > RECOVERY_SECONDS:

@@ -498,7 +498,7 @@ class Proposer:
                 "a part of the configuration file was rejected; repeat it with `raftalloc apply --all`",
                 reason=rejections.describe(rejection),
             )
-        logger.info("established leadership", term=term, gap_ms=gap_ms)
+        logger.debug("established leadership", term=term, gap_ms=gap_ms)
         if self._engine.state.rules_version < self._initial_rules:
             logger.warning(
                 "newer rules are available; enable them with `raftalloc admin raise-rules` or "

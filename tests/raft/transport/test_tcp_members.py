@@ -173,3 +173,39 @@ def test_no_callbacks_run_after_destroy(tmp_path: Path, run: Run, free_ports: Po
         assert b.received == []
 
     run(scenario())
+
+
+@pytest.mark.parametrize("is_mistyped", [False, True])
+def test_only_an_outgoing_connection_proves_an_address(tmp_path, run, free_ports, is_mistyped):
+    authority = Authority(tmp_path, "g")
+
+    async def scenario() -> None:
+        ports = dict(zip("abz", free_ports(3), strict=True))
+        a = Endpoint(authority, "a", ports, "b")
+        b = Endpoint(authority, "b", ports | {"a": ports["z" if is_mistyped else "a"]}, "a")
+        with opened(b, a):
+            await until(lambda: b.transport.connected_peers)
+            await until(
+                lambda: b.transport.probe_address("a") or b.counters["refused", "unreachable"]
+            )
+            assert b.transport.probe_address("a") != is_mistyped
+
+    run(scenario())
+
+
+def test_announcement_reaches_the_peer(tmp_path: Path, run: Run, free_ports: Ports):
+    authority = Authority(tmp_path, "g")
+
+    async def scenario() -> None:
+        ports = dict(zip("ab", free_ports(2), strict=True))
+        a = Endpoint(authority, "a", ports, "b")
+        b = Endpoint(authority, "b", ports, "a")
+        causes: dict[str, str] = {}
+        b.transport.on_announcement = causes.__setitem__
+        with opened(b, a):
+            await until(lambda: a.transport.connected_peers)
+            a.transport.announce("shutdown")
+            await until(lambda: causes.get("a"))
+            assert causes == {"a": "shutdown"}
+
+    run(scenario())

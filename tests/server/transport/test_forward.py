@@ -48,7 +48,7 @@ async def probe(forwarder, leaders):
         leadership.leader_address = later.pop(0)
 
     with pytest.raises(IndexError):
-        await LeaderProbe(leadership, forwarder).run(SimpleNamespace(sleep=sleep))
+        await LeaderProbe(leadership, forwarder).run(SimpleNamespace(sleep=sleep, monotonic=float))
 
 
 @pytest.mark.parametrize("route", [Route.LEADER, Route.READ])

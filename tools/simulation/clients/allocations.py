@@ -168,6 +168,8 @@ class Caller:
         process = self._world.processes.get(self._target)
         if process is None or not process.is_open:
             raise Unavailable("the replica is down")
+        if self._target in self._world.network.blocked_apis:
+            raise Unavailable("the API port is blocked")
         submitted = process.clock.spawn(self._call(process, envelope), f"call-{self._name}")
         try:
             await asyncio.wait([submitted], timeout=ATTEMPT_SECONDS)

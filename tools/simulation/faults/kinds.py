@@ -21,6 +21,8 @@ THROTTLED_DISK = "throttled-disk"
 """Syncs that outlast an election timeout for some seconds, on one replica or on all."""
 LAG = "lag"
 """A replica receives entries but applies none for some seconds, and the leader may then leave."""
+BLOCKED_API = "blocked-api"
+"""Nothing reaches one replica's API for some seconds. As the only fault, it must end no lease."""
 FLOOD = "flood"
 """A burst of entries on the leader, which makes logs diverge under partitions."""
 BIT_FLIP = "bit-flip"
@@ -58,7 +60,7 @@ CHANGES = (ADD_MEMBER, REMOVE_MEMBER, LOST_DISK, REPLACE_LEADER)
 """Membership changes, which the operator makes one at a time."""
 CONDITIONS = (PACKET_LOSS, LATENCY, CLOCK_DRIFT, KILL_ON_MESSAGE, SLOW_DISK)
 """Present throughout a run."""
-SLOWDOWNS = (THROTTLED_DISK, LAG)
+SLOWDOWNS = (THROTTLED_DISK, LAG, BLOCKED_API)
 """Injected one after another, beside the other faults (slowdowns.py)."""
 ALL = (*EVENTS, *CHANGES, *CONDITIONS, *SLOWDOWNS, EDGE, STALL)
 OPT_IN = (BIT_FLIP,)

@@ -39,13 +39,13 @@ class FaultPlan:
 
 
 def draw_plan(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
-    """Include each allowed fault with probability 1/2 (`EDGE`: 1/3, `STALL`: 1/10), and at least one."""
+    """Include each fault with probability 1/2 (`EDGE`: 1/3, `STALL`: 1/10, slowdowns: 2/3), and at least one."""
     others = [name for name in allowed if name not in kinds.SLOWDOWNS]
     plan = _draw_with_stalls(rng, others)
     if kinds.STALL in plan.names:
         return plan
     slowdowns = [name for name in allowed if name in kinds.SLOWDOWNS]
-    drawn = [name for name in slowdowns if not others or rng.happens(1 / 2)]
+    drawn = [name for name in slowdowns if not others or rng.happens(2 / 3)]
     return replace(plan, names=(*plan.names, *drawn))
 
 

@@ -1,4 +1,4 @@
-"""Throttle disks and hold back replicas, which keep running and responding meanwhile."""
+"""Throttle disks, hold back replicas and block API ports. Raft keeps responding meanwhile."""
 
 from __future__ import annotations
 
@@ -28,9 +28,14 @@ class Slowdowns:
 
     async def run(self, names: Sequence[str]) -> None:
         """Run until cancelled, which also ends the current slowdown."""
+        faults = {
+            kinds.THROTTLED_DISK: self._throttle,
+            kinds.LAG: self._lag,
+            kinds.BLOCKED_API: self._block_api,
+        }
         while True:
             await self._world.sleep(self._rng.uniform(*CALM_SECONDS))
-            inject = self._lag if self._rng.choice(names) == kinds.LAG else self._throttle
+            inject = faults[self._rng.choice(names)]
             await inject(self._rng.choice(self._world.ids), self._rng.uniform(*SLOW_SECONDS))
 
     async def _throttle(self, replica_id: str, seconds: float) -> None:
@@ -58,6 +63,17 @@ class Slowdowns:
             await self._world.sleep(seconds / 2)
         finally:
             process.is_lagging = False
+
+    async def _block_api(self, replica_id: str, seconds: float) -> None:
+        world = self._world
+        leaders = [name for name, process in world.processes.items() if process.raft.is_leader]
+        victim = self._rng.choice([replica_id, *leaders])
+        world.record_fault(kinds.BLOCKED_API, f"{victim} {seconds:.2f} s")
+        try:
+            world.network.blocked_apis.add(victim)
+            await world.sleep(seconds)
+        finally:
+            world.network.blocked_apis.discard(victim)
 
     def _replace_leader(self) -> None:
         world = self._world

@@ -71,6 +71,8 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
         _require_members(config, (each.replica_id for each in current.replicas))
         return False
     _require_members(config, (each.replica_id for each in members))
+    for replica_id in sorted(keys.keys() - {each.replica_id for each in members}):
+        warn(f"{replica_id} is not a member yet; once it runs, add it with `raftalloc replica add`")
     for status in connection.call(fetch_statuses).values():
         if isinstance(status, RaftallocError):
             continue

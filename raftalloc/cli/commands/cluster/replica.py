@@ -10,6 +10,7 @@ import typer
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
 from raftalloc.cli.arguments import seconds_parser
+from raftalloc.cli.commands.cluster.membership_advice import describe_unreachable_learner
 from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
@@ -52,7 +53,8 @@ def add(
 ) -> None:
     """Add a replica to the cluster.
 
-    It joins as a learner and becomes a voter once it has caught up.
+    It joins as a learner and becomes a voter once it has caught up, and the leader
+    reaches it at both --raft and --grpc.
     """
     request = admin_pb2.AddReplicaRequest(
         replica_id=replica_id, raft_address=raft, address=grpc, http_address=http
@@ -118,6 +120,14 @@ def _print_promotion(response: admin_pb2.ListReplicasResponse, replica_id: str, 
     match_index = 0 if member is None else member.match_index
     message = f"{replica_id} is a learner at index {match_index} of {response.last_index}; it votes once caught up"
     output.print_line(message, note=f"index {index}")
+    if member is not None:
+        _warn_if_unreachable(member)
+
+
+def _warn_if_unreachable(member: admin_pb2.Member) -> None:
+    if member.unreachable_addresses and not member.voter:
+        problem = describe_unreachable_learner(member.replica_id, member.unreachable_addresses)
+        output.print_line(problem.text, note=problem.remedy, error=True)
 
 
 def _print_members(response: admin_pb2.ListReplicasResponse) -> None:
@@ -135,6 +145,7 @@ def _print_members(response: admin_pb2.ListReplicasResponse) -> None:
     columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "LAST CONTACT")
     output.print_table(output.table("", columns, rows))
     for replica in response.members:
+        _warn_if_unreachable(replica)
         if replica.stranger:
             warning = f"{replica.replica_id} has an unrecognized data directory and does not count towards the quorum"
             output.print_line(

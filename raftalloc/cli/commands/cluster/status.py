@@ -11,6 +11,7 @@ import typer
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.cluster.default_role import needs_attention
+from raftalloc.cli.commands.cluster.membership_advice import find_membership_warnings, find_unadded
 from raftalloc.cli.commands.cluster.status_problems import find_problems, find_warnings
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import find_leader, member_ids
@@ -111,6 +112,7 @@ def status(
     summary = assess_health(statuses)
     problems = list(find_problems(_successful_responses(statuses)))
     warnings = list(find_warnings(_successful_responses(statuses)))
+    membership = list(find_membership_warnings(_successful_responses(statuses)))
     if connection.as_json:
         output.show_json(
             {
@@ -122,7 +124,7 @@ def status(
                 "paused_index": summary.paused_index,
                 "digests_differ": summary.diverged,
                 "problems": [each.text for each in problems],
-                "warnings": [warning.text for warning in warnings],
+                "warnings": [warning.text for warning in warnings + membership],
                 "history_from_ms": _history_from_ms(_successful_responses(statuses)),
                 "connection": {"source": source.kind, "path": source.path},
                 "replicas": {
@@ -430,8 +432,10 @@ def _describe_grants(token: int) -> str:
 
 
 def print_replica_warnings(statuses: Statuses, *, has_leader: bool) -> None:
-    """Warn about each replica that runs but cannot serve, with the remedy."""
-    for response in _successful_responses(statuses):
+    """Warn about each replica that cannot serve or has yet to join, with the remedy."""
+    responses = _successful_responses(statuses)
+    joining = {*find_unadded(responses), *_learners(_latest_status(responses))}
+    for response in responses:
         if response.divergence:
             warning = f"{response.replica_id} has stopped serving: {response.divergence}"
             note = "to rebuild it: stop it, move events/ and diverged.json out of its data directory, and start it"
@@ -441,6 +445,8 @@ def print_replica_warnings(statuses: Statuses, *, has_leader: bool) -> None:
         if response.removed:
             warning = f"{response.replica_id} was removed from the cluster; stop its process"
             output.print_line(warning, error=True)
+        elif response.replica_id in joining:
+            continue  # It has lost no data.
         elif response.without_seat and not response.divergence:  # A diverged replica stops Raft.
             warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
             note = (
@@ -449,6 +455,16 @@ def print_replica_warnings(statuses: Statuses, *, has_leader: bool) -> None:
                 else "start the other replicas; if a majority lost their data, see `raftalloc restore --help`"
             )
             output.print_line(warning, note=note, error=True)
+    for problem in find_membership_warnings(responses):
+        output.print_line(f"warning: {problem.text}", note=problem.remedy, error=True)
+
+
+def _find_silent_leader(statuses: Statuses) -> str:
+    """Return the address of a leader that is in contact with a follower but sent no status, or ""."""
+    responses = _successful_responses(statuses)
+    responded = {each.replica_id for each in responses}
+    addresses = (each.leader_address for each in responses if each.leader_id not in responded)
+    return next(filter(None, addresses), "")
 
 
 def _print_status(statuses: Statuses, summary: Health) -> None:
@@ -483,6 +499,12 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
         output.print_line(
             "no leader is known",
             note="some replicas refused the connection or its credentials",
+            error=True,
+        )
+    elif not summary.leader and (address := _find_silent_leader(statuses)):
+        output.print_line(
+            f"no leader answers: the replicas follow one whose API at {address} cannot be reached",
+            note="check that address and its firewall, or stop that replica so that another leads",
             error=True,
         )
     elif not summary.leader:
