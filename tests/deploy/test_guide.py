@@ -9,6 +9,7 @@ from tests.deploy.machines import ROOT, Machines
 from tools.support.namespaces import Network, needs_namespaces
 
 GUIDE = (ROOT / "docs/guides/deploy.md").read_text(encoding="utf-8")
+GUIDE += (ROOT / "docs/reference/operations.md").read_text(encoding="utf-8")
 SECTIONS = dict(re.findall(r"^##+ (.+)\n((?:(?!##+ ).*\n)*)", GUIDE, re.MULTILINE))
 MACHINES = ("admin", "n1", "n2", "n3", "n4", "box")
 HOSTS_BY_LABEL = {
@@ -20,12 +21,13 @@ HOSTS_BY_LABEL = {
 TESTED = (
     "Install",
     "Start the replicas",
-    "Change an address",
     "Add or remove a replica",
+    "Grow from one replica to three",
     "Run the node agent",
     "Drain a node",
     "Schedule backups",
     "Recover from a disaster",
+    "Change an address",
 )
 
 
@@ -100,3 +102,58 @@ def test_deployment_guide_commands_work(tmp_path):
     assert not [
         name for name in ("n1", "n2", "n3") if "Traceback" in machines.journal(name).read_text()
     ]
+
+
+@pytest.mark.heavy
+@pytest.mark.cluster
+@pytest.mark.timeout(600)
+@needs_namespaces
+def test_one_replica_grows_to_three_and_status_names_each_mistake(tmp_path):
+    def admin(script):
+        return machines.run("admin", script)
+
+    def wait_for_status(text):
+        admin(f"until raftalloc status >out 2>&1 && grep -q '{text}' out; do sleep 1; done")
+
+    names = ("admin", "n1", "n2", "n3")
+    configuration = re.search(r"```toml\n(.*?)```", GUIDE, re.DOTALL)[1]
+    ((_, install),) = blocks(SECTIONS["Install"])
+    (_, distribute), (_, start), _ = blocks(SECTIONS["Start the replicas"])
+    ((_, grow),) = blocks(SECTIONS["Grow from one replica to three"])
+    with Network(*names) as network:
+        machines = Machines(network, tmp_path)
+        for name in names:
+            network.alias(f"{name}.example.com", network[name])
+            machines.run(name, install, ROOT)
+        (tmp_path / "cluster.toml").write_text(configuration.partition("[replicas.n2]")[0])
+        admin(distribute.replace("n1 n2 n3", "n1"))
+        machines.run("n1", start)
+        admin("export RAFTALLOC_ENDPOINTS=n1.example.com:7001 RAFTALLOC_TLS_DIRECTORY=$PWD/certs")
+        add = (
+            "raftalloc replica add n3 --raft n3.example.com:{} --grpc n3.example.com:{} "
+            "--http 127.0.0.1:7201 --wait 3"
+        )
+
+        admin(add.format(7101, 7001))
+        wait_for_status("n3 stays a learner")
+        admin("raftalloc replica remove n3")
+
+        (tmp_path / "cluster.toml").write_text(configuration)
+        admin(grow)
+        members = json.loads(admin("raftalloc replica list --json"))["members"]
+        assert [member["voter"] for member in members] == [True, True, True]
+
+        # n1 still runs with the file that lists no other address.
+        admin("raftalloc admin transfer n1 || true; raftalloc replica remove n3")
+        machines.run("n3", "systemctl stop raftalloc@n3; rm -r /var/lib/raftalloc/n3")
+        machines.run("n3", "systemctl start raftalloc@n3")
+        wait_for_status("replica add n3")
+        for ports, address in (
+            ((7110, 7001), "raft address n3.example.com:7110"),
+            ((7101, 7010), "grpc address n3.example.com:7010"),
+        ):
+            admin(add.format(*ports))
+            wait_for_status(f"does not answer at its {address}")
+            admin("raftalloc replica remove n3")
+        admin(add.format(7101, 7001))
+        admin("until raftalloc status --strict; do sleep 1; done")
