@@ -143,6 +143,12 @@ class Caller:
             assert outcome.rejection.code == KEY_EXPIRED
         self._session, self._sequence = outcome.subject, 0
 
+    def follow_leader(self) -> None:
+        """Send the next attempt to the leader, like a client that has its address from an earlier call."""
+        for name, process in self._world.processes.items():
+            if process.raft.is_leader:
+                self._target = name
+
     async def submit(self, command: Command, origin: Origin) -> Outcome:
         """Retry the command with the same origin until a replica returns its outcome."""
         while True:

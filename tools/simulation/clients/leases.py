@@ -37,7 +37,9 @@ _KIND: Final = "network"
 class LeaseWitness:
     """Reports the violation `lease` for a lease that ends too early or too late."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, follows_leader: bool = False) -> None:
+        """Without `follows_leader`, each call tries random replicas, so a renewal can be a second late."""
+        self._follows_leader = follows_leader
         self._world = world
         self._numbers = itertools.count()
         self.is_ready = asyncio.Event()
@@ -91,6 +93,8 @@ class LeaseWitness:
     async def _submit(self, command: Command) -> Outcome:
         key = f"{NAME}{next(self._numbers):025d}"
         caller = Caller(self._world, RandomSource(self._world.seed, key), NAME, 1.0)
+        if self._follows_leader:
+            caller.follow_leader()
         return await caller.submit(command, Origin(key=key))
 
 
