@@ -246,7 +246,7 @@ def run_history(seed: int, rules: int = RULES_VERSION, steps: int = 30) -> Count
 
 # Some histories never enable preemption, so each case has seeds that do.
 @pytest.mark.heavy
-@pytest.mark.parametrize("seeds", [(0, 1), (2, 9), (7, 11)])
+@pytest.mark.parametrize("seeds", [(0, 1), (2, 9, 12, 13), (7, 11)])
 def test_random_histories_agree_on_both_paths_and_after_a_restore(seeds, monkeypatch):
     monkeypatch.setattr(eligibility, "BACKOFF_MAX", 0)  # Offer every command to the guards.
     counts = sum(map(run_history, seeds), Counter())
