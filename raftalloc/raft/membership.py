@@ -108,7 +108,8 @@ def advise_joining(replica_id: str, *, has_leader: bool) -> str:
         return f"if it lost its data, run `raftalloc replica replace {replica_id}`"
     return (
         "for a new cluster, start all replicas; "
-        f"to grow a running cluster, run `raftalloc replica add {replica_id}`"
+        f"to grow a running cluster, run `raftalloc replica add {replica_id}`; "
+        "if a member lost its data, start the others and follow `raftalloc status`"
     )
 
 

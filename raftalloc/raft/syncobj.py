@@ -37,6 +37,7 @@ class Replica(RaftNode):
         transport.make_non_member = Peer
         transport.on_announcement = self.incidents.on_announcement
         transport.on_connection_lost = self.incidents.on_connection_lost
+        transport.on_timeout = self.incidents.on_timeout
         try:
             core = RaftCore(self_node, nodes.values(), journal, transport, self)
             transport.on_messages_delivered = core.on_messages_delivered

@@ -405,14 +405,26 @@ def start_thread(name: str, function: Callable[[], Result]) -> Future[Result]:
     return result
 
 
-async def accepts_connections(host: str, port: int, seconds: float) -> bool:
-    """Try a TCP connection. A thread times it, so that a busy event loop cannot make it fail."""
+class PortProbe:
+    """Tries TCP connections. A thread times each, so that a busy event loop cannot make it fail."""
 
-    def connect() -> None:
-        socket.create_connection((host, port), seconds).close()
+    def __init__(self) -> None:
+        self._resolver = _Resolver()
 
+    async def accepts_connections(self, host: str, port: int, seconds: float) -> bool:
+        """Try all of the host's addresses. Raises `OSError` if the lookup fails or is late."""
+        async with asyncio.timeout(seconds):
+            addresses = [host] if is_ip_address(host) else await self._resolver.resolve(host)
+        attempts = [
+            start_thread("probe", partial(_can_connect, address, port, seconds))
+            for address in addresses
+        ]
+        return any(await asyncio.gather(*map(asyncio.wrap_future, attempts)))
+
+
+def _can_connect(address: str, port: int, seconds: float) -> bool:
     try:
-        await asyncio.wrap_future(start_thread("probe", connect))
+        socket.create_connection((address, port), seconds).close()
     except OSError:
         return False
     return True

@@ -4,7 +4,7 @@
 
 Logs go to stderr. SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits
 immediately. A shutdown that a hung disk blocks ends with code 70, 12 s after `timeouts.shutdown_ms`.
-SIGHUP is logged and ignored. The data directory is safe against SIGKILL.
+SIGHUP stops only a replica on a terminal. The data directory is safe against SIGKILL.
 
 If DNS does not respond at startup, the replica waits. A name that does not exist gives exit code
 78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78.
@@ -239,6 +239,7 @@ async def _listen(
     grpc_address = replica.listen_addresses()["grpc"]
     try:
         await http_server.start(replica.http.host, replica.http.port)
+        await grpc_server.identify_as(replica.replica_id)
         await grpc_server.start(grpc_address, replica.token_grpc)
     except (OSError, RuntimeError) as error:
         raise ConfigError(

@@ -61,6 +61,8 @@ STREAM: Final = "raftalloc-stream"
 REQUEST_ID: Final = "raftalloc-request-id"
 """Request metadata: the id of this request in the logs."""
 
+REPLICA_SERVICE: Final = "raftalloc.replica/"
+"""A replica answers health checks for this name, both alone and followed by its ID."""
 BULK_BYTES_MIN: Final = 8 << 10
 """The size of a batch of a few hundred rows."""
 DEFAULT_PRINCIPAL: Final = "local"

@@ -1,6 +1,7 @@
 """Handle SIGTERM and SIGINT on a thread, so that a blocked event loop cannot keep the daemon alive.
 
-SIGHUP, which log rotation sends, is logged and ignored.
+SIGHUP, which log rotation sends, is logged and ignored. On a terminal, it means that the terminal has
+closed, and starts a shutdown.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ class StopSignals:
         self._deadline = threading.Timer(self._seconds_max, self._exit_overdue)
         self._deadline.daemon = True
         self._sender: socket.socket | None = None
+        is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+        self._stops_on_hangup = _runs_on_terminal() and not is_nohup
 
     def install(self, on_stop: Callable[[], object]) -> None:
         """Handle the signals, calling `on_stop` on another thread.
@@ -62,8 +65,11 @@ class StopSignals:
         with receiver:
             while received := receiver.recv(1):
                 if received[0] == signal.SIGHUP:
-                    start_thread("report", _report_hangup)  # The log may be on a hung disk.
-                if received[0] not in _SIGNALS:
+                    start_thread("report", self._report_hangup)  # The log may be on a hung disk.
+                    # Both the shell and the kernel may send one, so a second forces no exit.
+                    if is_stopping or not self._stops_on_hangup:
+                        continue
+                elif received[0] not in _SIGNALS:
                     continue
                 if is_stopping:
                     os._exit(128 + received[0])
@@ -71,6 +77,14 @@ class StopSignals:
                 self._deadline.start()
                 with suppress(RuntimeError):  # The event loop has already closed.
                     on_stop()
+
+    def _report_hangup(self) -> None:
+        if self._stops_on_hangup:
+            log.info("stopping on SIGHUP; to outlive the terminal, start the replica with nohup")
+        else:
+            log.info(
+                "ignored SIGHUP; logs go to stderr, and a changed configuration needs a restart"
+            )
 
     def _exit_overdue(self) -> NoReturn:
         def report() -> None:
@@ -84,5 +98,10 @@ class StopSignals:
         os._exit(self._overdue_exit_code)
 
 
-def _report_hangup() -> None:
-    log.info("ignored SIGHUP; logs go to stderr, and a changed configuration needs a restart")
+def _runs_on_terminal() -> bool:
+    """Return whether this process logs to its terminal or is in its foreground, unlike those of `up`."""
+    try:
+        with open(os.ctermid(), "rb", buffering=0) as terminal:
+            return os.isatty(2) or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False

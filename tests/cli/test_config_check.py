@@ -2,10 +2,12 @@
 
 import json
 import re
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc.api.v1 import admin_pb2
+from raftalloc.cli.commands.cluster import config_check
 from raftalloc.client.stubs.services import AdminService
 from raftalloc.errors import RaftallocError
 
@@ -29,11 +31,10 @@ def check(cli, tmp_path, monkeypatch):
             return admin_pb2.ListReplicasResponse(members=found)
 
         monkeypatch.setattr(AdminService, "list_replicas", list_replicas)
+        options = "--current current.json" if current else ""
         write("current.json", current, logging={"levle": "a typo that the new file repairs"})
         write("new.json", new, **sections)
-        return " ".join(
-            cli("admin check-config new.json --current current.json", code).output.split()
-        )
+        return " ".join(cli(f"admin check-config new.json {options}", code).output.split())
 
     return run
 
@@ -47,6 +48,17 @@ def test_the_membership_decides_and_not_the_current_file(check):
 def test_replicas_that_must_still_be_added_are_named(check):
     printed = check(current=1, members=1, new=3)
     assert re.findall(r"(\w+) is not a member yet", printed) == ["n2", "n3"]
+
+
+@pytest.mark.parametrize(("cluster_id", "named"), [("a", ["n2", "n3"]), ("another", [])])
+def test_unadded_replicas_are_named_without_a_current_file(check, monkeypatch, cluster_id, named):
+    leader = admin_pb2.StatusResponse(
+        cluster_id=cluster_id, role="leader", replicas=[admin_pb2.Replica(replica_id="n1")]
+    )
+    statuses = {"n2": RaftallocError("down"), "n1": leader}
+    monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
+    printed = check(current=0, members=1, new=3)
+    assert re.findall(r"(\w+) is not a member yet", printed) == named
 
 
 def test_a_cluster_that_is_down_can_be_repaired_but_not_shrunk(check):

@@ -143,11 +143,15 @@ def test_one_replica_grows_to_three_and_status_names_each_mistake(tmp_path):
         members = json.loads(admin("raftalloc replica list --json"))["members"]
         assert [member["voter"] for member in members] == [True, True, True]
 
-        # n1 still runs with the file that lists no other address.
         admin("raftalloc admin transfer n1 || true; raftalloc replica remove n3")
         machines.run("n3", "systemctl stop raftalloc@n3; rm -r /var/lib/raftalloc/n3")
         machines.run("n3", "systemctl start raftalloc@n3")
         wait_for_status("replica add n3")
+        # The leader's file would override a mistyped address. Either may lead, and n1's omits n3.
+        (tmp_path / "two.toml").write_text(configuration.partition("[replicas.n3]")[0])
+        admin("scp two.toml n2:/etc/raftalloc/cluster.toml")
+        machines.run("n2", "systemctl restart raftalloc@n2")
+        admin("until raftalloc replica list; do sleep 1; done")
         for ports, address in (
             ((7110, 7001), "raft address n3.example.com:7110"),
             ((7101, 7010), "grpc address n3.example.com:7010"),

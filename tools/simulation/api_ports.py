@@ -34,6 +34,9 @@ class SimForwarder:
     async def answers(self, address: str, seconds: float) -> bool:
         return await self.accepts_connections(address, seconds)
 
+    async def answers_as(self, _replica_id: str, address: str, seconds: float) -> bool:
+        return await self.answers(address, seconds)
+
     def is_connected(self, _address: str) -> bool:
         return True
 

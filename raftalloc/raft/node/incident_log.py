@@ -94,6 +94,11 @@ class IncidentLog:
             peer.seen_at = self._clock.monotonic()
             peer.problem = problem
 
+    def on_timeout(self, replica_id: str) -> None:
+        """Log the loss however soon the peer reconnects, because the link has been down for a while."""
+        if peer := self._peers.get(replica_id):
+            self._mark_lost(replica_id, peer, self._clock.monotonic())
+
     def observe_peers(self, peer_ids: Collection[str], connected: Collection[str]) -> None:
         """Log the losses and returns that are due. Call it on every tick."""
         now = self._clock.monotonic()

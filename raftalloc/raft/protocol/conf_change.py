@@ -112,11 +112,17 @@ class ConfChanger:
             self._promote(raft.self_node, self._journal.incarnation)
             return
         for node in configurations.peers.values():
-            if node in voter_ids or not self._successors.is_reachable(node):
-                continue
-            if self._has_caught_up(node):
+            if (
+                node not in voter_ids
+                and self._has_proven_addresses(node)
+                and self._has_caught_up(node)
+            ):
                 self._promote(node, configurations.reported_incarnations[node.id])
                 return
+
+    def _has_proven_addresses(self, node: Peer) -> bool:
+        """A replaced voter keeps its addresses, so only a new member's can be mistyped."""
+        return self._configurations.was_voter(node.id) or self._successors.is_reachable(node)
 
     def _promote(self, node: Peer, incarnation: bytes) -> None:
         logger.info("replica %s has caught up; promoting it to voter", node.id)

@@ -129,6 +129,16 @@ class Configurations:
         responded_at = self._raft.responded_at
         return [node for node in self.peers.values() if responded_at[node] > since]
 
+    def was_voter(self, replica_id: str) -> bool:
+        """Return whether the known configurations show the member as a voter since it was last added."""
+        for _, members in reversed(self._history):
+            member = membership.find_member(members, replica_id)
+            if member is None:
+                return False
+            if member.is_voter:
+                return True
+        return False
+
     def may_campaign(self) -> bool:
         """Return whether this incarnation votes in the latest or the committed configuration.
 

@@ -25,8 +25,6 @@ SLOWEST_DISK_SECONDS: Final = 3.0
 """How long a leader's disk must be the slowest before it transfers leadership."""
 TRANSFER_INTERVAL_SECONDS: Final = 30.0
 """Limits these transfers, in case leading is what makes a disk slow."""
-API_WITNESSES_MIN: Final = 2
-"""If only one follower cannot reach the leader's API, its own route may be at fault."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -77,8 +75,7 @@ class Successors:
             for node in voters
             if (outage_ms := self._responses[node].get("api_outage_ms"))
         }
-        is_confirmed = len(outages) >= API_WITNESSES_MIN and 2 * len(outages) > len(voters)
-        return outages if is_confirmed else {}
+        return outages if 2 * len(outages) > len(voters) else {}
 
     def current_voters(self, replica_id: str = "") -> list[Peer]:
         """Return the voters that could serve at once, the best first, or only the named one."""
@@ -118,8 +115,8 @@ class Successors:
             for node in self._ranked_voters()
             if self.sync_seconds(node) < fast_seconds and not self._health(node).is_behind
         ]
-        # A successor with an unreachable API would pass leadership back.
-        if not any(map(self.is_reachable, faster)):
+        # A successor with an unreachable API would pass leadership back, unless this API is closed too.
+        if not (any(map(self.is_reachable, faster)) or self.api_outages()):
             return False
         return 2 * len(faster) > len(self._configurations.voter_ids)
 

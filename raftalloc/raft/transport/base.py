@@ -27,6 +27,8 @@ class Transport:
         self.on_announcement: Callable[[str, str], None] = lambda _replica_id, _cause: None
         """Receives the cause that a peer passed to `announce`, or "" for a new connection."""
         self.on_connection_lost: Callable[[str, str], None] = lambda _replica_id, _problem: None
+        self.on_timeout: Callable[[str], None] = lambda _replica_id: None
+        """Follows `on_connection_lost` if the connection had stopped delivering data."""
         self._on_error: Callable[[Exception], None] | None = None
         self._on_message: Callable[[Any, Message], None] | None = None
         self._on_connected: Callable[[Any], None] | None = None

@@ -313,6 +313,8 @@ class TcpTransport(Transport):
             if peer in self._nodes:
                 self._disconnected_since[peer] = self._clock.monotonic()
             self.on_connection_lost(peer, problem)
+            if reason in ("silent", "too_slow"):
+                self.on_timeout(peer)
             self.notify_disconnected(peer)
         if was_established or connection.dialled:
             self._dial_later(connection.dialled or peer)

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import grpc
+from grpc_health.v1.health_pb2 import HealthCheckRequest
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
@@ -19,7 +20,7 @@ from raftalloc.client.rpc.pings import URGENT_PING_AFTER_S
 from raftalloc.client.rpc.status import DELAY, NEVER_SENT, PING_AFTER, parse_trailers
 from raftalloc.errors import NoLeader, OutcomeUnknown, Unavailable
 from raftalloc.raft.membership import parse_address
-from raftalloc.runtime.system import accepts_connections
+from raftalloc.runtime.system import PortProbe
 from raftalloc.server.rpc import (
     AUTHORIZATION,
     BULK_BYTES_MIN,
@@ -27,6 +28,7 @@ from raftalloc.server.rpc import (
     HOP,
     PRINCIPAL_KEY,
     READ,
+    REPLICA_SERVICE,
     REQUEST_ID,
     STREAM,
     TARGET,
@@ -56,6 +58,7 @@ class Forwarder:
     def __init__(self, tls: ReplicaCredentials | None = None) -> None:
         """Use this replica's credentials, or plaintext if `tls` is None."""
         self._tls = tls
+        self._port_probe = PortProbe()
         self._channels: dict[str, SecureChannels] = {}
         self._awaiting_leader: dict[asyncio.Timeout, str] = {}
         self._streams: dict[str, CallStream] = {}
@@ -154,16 +157,28 @@ class Forwarder:
 
     async def answers(self, address: str, seconds: float) -> bool:
         """Return whether `address` answers a health check in time, whatever its status."""
+        return await self._check_health(address, "", seconds) is grpc.StatusCode.OK
+
+    async def answers_as(self, replica_id: str, address: str, seconds: float) -> bool:
+        """Like `answers`, but False for another replica. A release before 0.7 passes for any."""
+        code = await self._check_health(address, REPLICA_SERVICE + replica_id, seconds)
+        if code is not grpc.StatusCode.NOT_FOUND:
+            return code is grpc.StatusCode.OK
+        code = await self._check_health(address, REPLICA_SERVICE, seconds)
+        return code is grpc.StatusCode.NOT_FOUND
+
+    async def _check_health(self, address: str, service: str, seconds: float) -> grpc.StatusCode:
+        request = HealthCheckRequest(service=service).SerializeToString()
         channels = self._channels_to(address)
         if self.certificate_problem(address):  # The channel was idle while another replica led.
             channels.renew()
         with channels.current() as channel:
             try:
-                await channel.unary(_HEALTH_CHECK)(b"", timeout=seconds)
+                await channel.unary(_HEALTH_CHECK)(request, timeout=seconds)
             except grpc.aio.AioRpcError as error:
                 channels.recover(channel, error)
-                return False
-        return True
+                return error.code()
+        return grpc.StatusCode.OK
 
     def is_connected(self, address: str) -> bool:
         """Return whether gRPC considers the connection open, as it does long after packets stop."""
@@ -171,7 +186,10 @@ class Forwarder:
 
     async def accepts_connections(self, address: str, seconds: float) -> bool:
         """Return whether the host at `address` completes a new TCP handshake in time."""
-        return await accepts_connections(*parse_address(address), seconds)
+        try:
+            return await self._port_probe.accepts_connections(*parse_address(address), seconds)
+        except OSError:  # A DNS failure says nothing about the port.
+            return self.is_connected(address)
 
     def certificate(self, address: str) -> bytes:
         """Return the certificate presented to `address`: the old one until it accepts a renewal."""

@@ -26,7 +26,14 @@ from raftalloc.runtime.memory import drop_tracebacks
 from raftalloc.runtime.system import SystemClock
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.security.serials import read_serial_and_expiry
-from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
+from raftalloc.server.rpc import (
+    ANONYMOUS,
+    CERTIFICATE_KEY,
+    PRINCIPAL_KEY,
+    REPLICA_SERVICE,
+    SERVICES,
+    Call,
+)
 from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
 from raftalloc.server.transport.descriptors import CONNECTIONS_MAX
@@ -152,6 +159,11 @@ class GrpcServer:
         await self._server.start()
         for pool in self._accept_pools:
             pool.start()
+
+    async def identify_as(self, replica_id: str) -> None:
+        """Let a leader check which replica answers at this address."""
+        for service in (REPLICA_SERVICE, REPLICA_SERVICE + replica_id):
+            await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
 
     async def set_serving(self, *, serving: bool) -> None:
         """Set the grpc.health.v1 status of every service and of the server ("")."""

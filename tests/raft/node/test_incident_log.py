@@ -76,6 +76,16 @@ def test_quick_reconnection_is_not_logged(n1):
     assert n1.lines == []
 
 
+def test_timeout_is_logged_despite_a_quick_reconnection(n1):
+    n1.log.on_connection_lost("n3", "no data received for 4 s")
+    n1.log.on_timeout("n3")
+    n1.wait(1, "n2", "n3")
+    assert n1.lines == [
+        "WARNING lost peer n3: no data received for 4 s",
+        "INFO peer n3 is back after 0 s",
+    ]
+
+
 def test_flapping_is_summarized_and_ends_with_the_current_state(n1):
     for _ in range(150):
         n1.wait(1, "n2")

@@ -3,12 +3,15 @@
 import asyncio
 import socket
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftalloc.runtime.system import accepts_connections
+from raftalloc.raft.protocol.successors import Successors
+from raftalloc.runtime.system import PortProbe
+from raftalloc.server.transport import member_probe
 from raftalloc.service.fsm.outage_meter import OutageMeter
 from tests.raft.support.simulated import SimulatedCluster, writing
 from tools.simulation.api_ports import SimForwarder, run_probes
@@ -43,7 +46,10 @@ async def probing(directory, size=3, *, old_followers=0):
             followers=followers,
             block=block,
             heal=blocked.clear,
+            unblock=lambda receiver: blocked.discard((leader.replica_id, receiver)),
+            node=leader,
             outages=outages,
+            credit=lambda: sum(call.args[0] for call in outages.record_unreachable.call_args_list),
             elections=lambda: leader.term - term,
             current_leader=lambda: leader.leader_id,
         )
@@ -160,15 +166,102 @@ def test_slow_disk_yields_only_to_a_reachable_api(tmp_path, run_virtual, blocked
     run_virtual(scenario())
 
 
+def test_time_without_a_successor_is_not_credited_later(tmp_path, run_virtual):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            block_all(site)
+            await asyncio.sleep(15)
+            site.unblock(site.followers[0])
+            await asyncio.sleep(3)
+            assert 8 <= site.credit() <= 9
+
+    run_virtual(scenario())
+
+
+def test_interrupted_reports_are_credited_once(tmp_path, run_virtual):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            for outages in [dict.fromkeys(site.followers, 2.0), {}] * 3:
+                site.node.api_outages = outages.copy
+                await asyncio.sleep(0.5)
+            assert 2 <= site.credit() <= 5
+
+    run_virtual(scenario())
+
+
+def test_silent_member_does_not_delay_the_credit(tmp_path, run_virtual):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            site.block(site.leader)
+            site.block(site.followers[0])
+            await asyncio.sleep(2)
+            assert site.credit() > 0
+
+    run_virtual(scenario())
+
+
+def test_failed_transfers_back_off(tmp_path, run_virtual, monkeypatch):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            site.node.transfer_leadership = AsyncMock(wraps=site.node.transfer_leadership)
+            site.block(site.leader)
+            await asyncio.sleep(36)
+            assert site.node.transfer_leadership.call_count == 3
+
+    monkeypatch.setattr(Successors, "request_campaign", lambda *_: False)
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize(("fault", "size"), [(block_all, 3), (break_one_route, 2)])
+def test_leader_without_a_successor_warns_once(tmp_path, run_virtual, monkeypatch, fault, size):
+    async def scenario():
+        async with probing(tmp_path, size) as site:
+            fault(site)
+            await asyncio.sleep(8)
+
+    log = Mock()
+    monkeypatch.setattr(member_probe, "log", log)
+    run_virtual(scenario())
+    log.warning.assert_called_once()
+
+
+def test_slow_disk_yields_if_all_api_ports_are_closed(tmp_path, run_virtual):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            block_all(site)
+            site.cluster.slow_disks(0.5, site.leader)
+            await asyncio.sleep(20)
+            assert site.elections() == 1
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_only_an_added_member_must_prove_its_addresses(tmp_path, run_virtual, is_replaced):
+    async def scenario():
+        async with probing(tmp_path) as site:
+            block_all(site)
+            member = next(each for each in site.node.members if each.replica_id != site.leader)
+            if is_replaced:
+                await site.node.replace_member(member.replica_id)
+            else:
+                await site.node.remove_member(member.replica_id)
+                await site.node.add_member(replace(member, raft="127.0.0.1:1"))
+            await asyncio.sleep(3)
+            assert all(each.is_voter for each in site.node.members) == is_replaced
+
+    run_virtual(scenario())
+
+
 def test_port_of_a_process_that_never_accepts_is_reachable(run):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        assert run(accepts_connections(*listener.getsockname(), 10))
+        assert run(PortProbe().accepts_connections(*listener.getsockname(), 10))
 
 
 def test_closed_port_is_unreachable(run):
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
-        assert not run(accepts_connections(*reserved.getsockname(), 10))
+        assert not run(PortProbe().accepts_connections(*reserved.getsockname(), 10))
 
 
 def test_outage_counts_as_a_long_stall(tmp_path, run_virtual):

@@ -1,15 +1,19 @@
 """Calls forwarded to a replica that does not respond."""
 
 import asyncio
+import socket
+import threading
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import grpc
 import pytest
+from grpc_health.v1 import health, health_pb2_grpc
 
 from raftalloc.errors import OutcomeUnknown
 from raftalloc.server.rpc import Call, Route
 from raftalloc.server.transport.forward import Forwarder
+from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.leader_probe import LeaderProbe
 
 SUCCESSOR = "this replica"
@@ -83,5 +87,46 @@ def test_call_cancelled_by_its_caller_stays_cancelled(run):
             call.task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await call.task
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+@pytest.mark.parametrize("hangs", [True, False])
+def test_dns_failure_is_no_outage_while_connected(run, monkeypatch, hangs, is_connected):
+    finished = threading.Event()
+
+    def getaddrinfo(*_, **__):
+        if hangs:
+            finished.wait()
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(Forwarder, "is_connected", lambda *_: is_connected)
+    try:
+        assert run(Forwarder().accepts_connections("n1.invalid:7001", 0.05)) == is_connected
+    finally:
+        finished.set()
+
+
+@pytest.mark.parametrize(
+    ("identity", "is_accepted"),
+    [("n2", True), ("n1", False), ("", True)],
+    ids=["same", "another", "0.6.0"],
+)
+def test_another_replica_does_not_answer_for_a_learner(run, identity, is_accepted):
+    async def scenario():
+        server, forwarder = grpc.aio.server(), Forwarder()
+        servicer = health.aio.HealthServicer()
+        health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
+        if identity:
+            await GrpcServer.identify_as(SimpleNamespace(_health=servicer), identity)
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        await server.start()
+        try:
+            assert await forwarder.answers_as("n2", address, 30) == is_accepted
+        finally:
+            await forwarder.close()
+            await server.stop(None)
 
     run(scenario())

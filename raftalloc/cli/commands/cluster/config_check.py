@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -11,6 +11,7 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.cluster.setup import warn
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.connection import TIMEOUT_SECONDS, Connection, Timeout, local_command
+from raftalloc.cli.local_cluster import member_ids
 from raftalloc.config.load import load_config, load_connection
 from raftalloc.errors import ConfigError, RaftallocError
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     from raftalloc.config import Config
     from raftalloc.server.setup.plan import Plan
+
+_ADVICE_SECONDS_MAX: Final = 2.0
 
 
 @local_command
@@ -50,6 +53,8 @@ def check_config(
         output.print_line(f"warning: {warning}", error=True)
     plan = Plan(load_config(setup, {}, embedded=True)) if setup else None
     is_compared = current is not None and _compare(config, load_connection(current), plan, timeout)
+    if current is None and len(config.replicas) > 1:
+        _advise_if_running(config, min(timeout, _ADVICE_SECONDS_MAX))
     if as_json:
         output.show_json({"file": str(file), "compared_with_cluster": is_compared})
     else:
@@ -71,8 +76,7 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
         _require_members(config, (each.replica_id for each in current.replicas))
         return False
     _require_members(config, (each.replica_id for each in members))
-    for replica_id in sorted(keys.keys() - {each.replica_id for each in members}):
-        warn(f"{replica_id} is not a member yet; once it runs, add it with `raftalloc replica add`")
+    _warn_of_unadded(config, (each.replica_id for each in members))
     for status in connection.call(fetch_statuses).values():
         if isinstance(status, RaftallocError):
             continue
@@ -85,6 +89,26 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
     if plan:
         connection.call(plan.compare)
     return True
+
+
+def _advise_if_running(config: Config, timeout: float) -> None:
+    """Name the replicas still to be added. The file is valid without a cluster or credentials."""
+    connection = Connection(config.endpoints(), timeout, as_json=False, config=config)
+    try:
+        statuses = connection.call(fetch_statuses)
+    except (RaftallocError, OSError):
+        return
+    for status in statuses.values():
+        if isinstance(status, RaftallocError) or status.cluster_id != config.cluster_id:
+            continue
+        if status.role == "leader" and status.replicas:
+            _warn_of_unadded(config, member_ids(status))
+            return
+
+
+def _warn_of_unadded(config: Config, members: Iterable[str]) -> None:
+    for replica_id in sorted({each.replica_id for each in config.replicas} - set(members)):
+        warn(f"{replica_id} is not a member yet; once it runs, add it with `raftalloc replica add`")
 
 
 def _require_members(config: Config, members: Iterable[str]) -> None:

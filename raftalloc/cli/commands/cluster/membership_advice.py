@@ -22,7 +22,8 @@ def find_membership_warnings(responses: Sequence[StatusResponse]) -> Iterator[Pr
     for replica_id, replica in find_unadded(responses).items():
         yield Problem(
             f"{replica_id} is in the configuration, but is not a member",
-            f"once it runs: {_add_command(replica_id, replica)}; if it is retired, delete it from the file",
+            f"once it runs: {_add_command(replica_id, replica)}; "
+            "if it is retired, delete it from each replica's file and restart that replica",
         )
     for member in leader.replicas:
         if member.learner and member.unreachable_addresses:
@@ -48,7 +49,8 @@ def describe_unreachable_learner(replica_id: str, addresses: Mapping[str, str]) 
     named = " or ".join(f"{kind} address {address}" for kind, address in sorted(addresses.items()))
     return Problem(
         f"{replica_id} stays a learner, because it does not answer at its {named}",
-        "start it and check the firewall; if an address is wrong, "
+        "start it and check the firewall; if an address is wrong in the leader's cluster.toml, "
+        "correct that file and restart the leader; if it was mistyped in the command, "
         f"run `raftalloc replica remove {replica_id}` and add it again",
     )
 
