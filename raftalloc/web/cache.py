@@ -16,6 +16,8 @@ LIFETIME_FACTOR: Final = 200
 EXTENSION_MAX: Final = 30
 """The longest lifetime, as a multiple of the query's normal interval."""
 STALE_SECONDS: Final = 2.0
+PARTIAL_SECONDS_MAX: Final = 120.0
+"""How long a partial result is polled at the normal interval. The rest may never arrive."""
 
 
 class Fetched(NamedTuple):
@@ -111,13 +113,13 @@ class QueryCache:
         if fetched.is_stale:
             entry.expires += STALE_SECONDS
             return
+        longest = max(seconds, min(seconds * EXTENSION_MAX, seconds_max))
         if fetched.is_partial:
             entry.is_partial = True
-            entry.expires += seconds
+            is_overdue = entry.finished - entry.started > PARTIAL_SECONDS_MAX
+            entry.expires += longest if is_overdue else seconds
             return
         entry.cost = entry.finished - entry.started
         # One slow run, such as during a failover, says nothing about the query's cost.
         cost = min(entry.cost, entry.previous_cost)
-        entry.expires += max(
-            seconds, min(cost * LIFETIME_FACTOR, seconds * EXTENSION_MAX, seconds_max)
-        )
+        entry.expires += max(seconds, min(cost * LIFETIME_FACTOR, longest))

@@ -8,7 +8,7 @@ import pytest
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.queue_pb2 import ListQueueResponse
 from raftalloc.web import queries
-from raftalloc.web.cache import QueryCache
+from raftalloc.web.cache import Fetched, QueryCache
 from raftalloc.web.scheduling import estimate_pending
 
 NOT_READY = {"unknown": "NOT_READY"}
@@ -60,7 +60,7 @@ def test_polling_slows_down_only_once_the_estimate_has_arrived(run, name, argume
 
     async def poll(answer):
         nonlocal now, estimate
-        now += 1_000
+        now += 31
         estimate = answer
         return (await queries.run(account, name, arguments)).lifetime
 
@@ -69,3 +69,17 @@ def test_polling_slows_down_only_once_the_estimate_has_arrived(run, name, argume
             return [await poll(each) for each in (NOT_READY, RANGE, NOT_READY, NOT_READY, RANGE)]
 
     assert run(scenario())[2:] == [5, 5, 30]
+
+
+def test_polling_slows_down_if_the_estimate_never_arrives(run):
+    cache = QueryCache()
+    fetch = AsyncMock(return_value=Fetched(b"", is_partial=True))
+
+    async def poll(now):
+        with patch.object(asyncio.get_running_loop(), "time", lambda: now):
+            return (await cache.get("key", 5, fetch, seconds_max=30)).lifetime
+
+    async def scenario():
+        return [await poll(now) for now in (0, 115, 125, 160)]
+
+    assert run(scenario()) == [5, 5, 30, 30]

@@ -8,7 +8,7 @@ retry on a busy machine would start afresh and time out too.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from raftalloc.errors import RaftallocError
@@ -18,7 +18,7 @@ from raftalloc.service.reads.start_ranges import StartRanges
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from raftalloc.runtime.ports import Clock
     from raftalloc.service.fsm.engine import Engine
@@ -36,13 +36,16 @@ logger = get_logger(__name__)
 Result = TypeVar("Result", Forecast, StartRanges)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Saved(Generic[Result]):
     result: Result
+    request_ids: list[int]
     request: bytes
     finished_at: float
     reuse_seconds: float
     was_read: bool = False
+    awaited_ids: set[int] = field(default_factory=set)
+    """The requests of the unread results that it replaced, whose callers have yet to return."""
 
 
 class SharedQuery(Generic[Result]):
@@ -85,15 +88,16 @@ class SharedQuery(Generic[Result]):
     def get_nowait(self, request_ids: Sequence[int], request: bytes) -> Result | None:
         """Return the newest unexpired result that covers these requests."""
         requests = self._engine.state.queue.requests
-        pending = [each for each in request_ids if each in requests]
+        pending = self._pending(request_ids)
         queued_index = max((requests[each].index for each in pending), default=0)
         covering = [
             saved
             for saved in self._unexpired(request)
             if saved.result.index >= queued_index and saved.result.covers(pending)
         ]
-        for saved in covering:  # An older result must not outlive the one that supersedes it.
+        for saved in covering:
             saved.was_read = True
+            saved.awaited_ids.difference_update(pending)
         return covering[0].result if covering else None
 
     def get_partial(self) -> Result | None:
@@ -110,6 +114,10 @@ class SharedQuery(Generic[Result]):
             work.cancel()
             await asyncio.wait([work])
 
+    def _pending(self, request_ids: Iterable[int]) -> list[int]:
+        requests = self._engine.state.queue.requests
+        return [each for each in request_ids if each in requests]
+
     def _unexpired(self, request: bytes) -> list[_Saved[Result]]:
         self._saved = [saved for saved in self._saved if not self._has_expired(saved)]
         return [saved for saved in self._saved if saved.request == request]
@@ -119,7 +127,8 @@ class SharedQuery(Generic[Result]):
         is_timeless = isinstance(saved.result, Forecast) and not saved.request
         if is_timeless and saved.result.index == self._engine.index:
             return False
-        lifetime = saved.reuse_seconds if saved.was_read else UNREAD_SECONDS
+        is_awaited = not saved.was_read or self._pending(saved.awaited_ids)
+        lifetime = UNREAD_SECONDS if is_awaited else saved.reuse_seconds
         return self._clock.monotonic() > saved.finished_at + lifetime
 
     async def _fails_or_times_out(self, work: asyncio.Task[bool], deadline: float) -> bool:
@@ -144,9 +153,18 @@ class SharedQuery(Generic[Result]):
         finally:
             self._work = None
         now = self._clock.monotonic()
-        self._saved.insert(0, _Saved(result, request, now, _reuse_seconds(now - started_at)))
-        del self._saved[RESULTS_MAX:]
+        self._save(_Saved(result, request_ids, request, now, _reuse_seconds(now - started_at)))
         return True
+
+    def _save(self, new: _Saved[Result]) -> None:
+        """Replace the results that `new` covers, which could otherwise outlive it."""
+        for old in self._unexpired(new.request):
+            if new.result.covers(self._pending([*old.request_ids, *old.awaited_ids])):
+                self._saved.remove(old)
+                if not old.was_read:
+                    new.awaited_ids.update(old.request_ids)
+        self._saved.insert(0, new)
+        del self._saved[RESULTS_MAX:]
 
 
 def _reuse_seconds(elapsed: float) -> float:

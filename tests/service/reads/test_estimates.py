@@ -326,3 +326,25 @@ def test_repeated_hypothetical_request_queues_behind_newer_ones(run: Run):
         assert forecast.starts == {HYPOTHETICAL: START_MS + 15_000}
 
     run(scenario())
+
+
+@pytest.mark.parametrize("is_collected", [True, False])
+def test_slow_forecast_does_not_return_after_a_newer_quick_one(run: Run, is_collected):
+    async def scenario() -> None:
+        harness = await EstimatorHarness().open()
+        quick_query = harness.past.query
+        slow_down(harness, forecast=4)
+        harness.apply(0, cpu_request("b", cpu=1, wait_ms=60_000))
+        await ask_then_pause(harness, 5, [2])
+        if is_collected:
+            await ask_then_pause(harness, 1, [2])
+        harness.past.query = quick_query
+        harness.apply(0, cpu_request("b", cpu=1, wait_ms=60_000))
+        newer, _ = await ask_then_pause(harness, 6, [3])
+        harness.apply(1, Tick())
+        latest, _ = await ask_then_pause(harness, 1, [2])
+        await harness.close()
+        # A caller that is still owed a result gets the newer one without another computation.
+        assert latest.index == newer.index + is_collected
+
+    run(scenario())
