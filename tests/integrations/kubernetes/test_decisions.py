@@ -27,6 +27,7 @@ from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.scheduling import discovery, groups
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
+from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads import sampling
 from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 from raftalloc.integrations.kubernetes.writes import pod_actions
@@ -522,6 +523,39 @@ def test_only_a_lasting_image_error_requeues_a_job_by_default(controller, key, r
     assert "Requeued" in controller.events
     ((_, patch),) = controller.patches
     assert patch["metadata"]["annotations"][naming.FAILED_START_ANNOTATION]
+
+
+@pytest.mark.parametrize(
+    ("code", "kind", "selector", "gives_way"),
+    [
+        ("QUOTA_EXCEEDED", "cpu", {}, True),
+        ("NO_CAPACITY", "cpu", {}, True),
+        ("NO_CAPACITY", "gpu", {}, False),
+        ("NO_CAPACITY", "cpu", {"zone": "elsewhere"}, False),
+    ],
+)
+def test_image_error_ends_healthy_pods_only_for_waiting_work(
+    controller, code, kind, selector, gives_way
+):
+    waits = controller.requester.waits = WaitReporter(controller.view, Mock(), Mock())
+    waits.queue = Mock()
+    controller.requeuer.disruptions.find_refusals = AsyncMock(return_value={})
+    job = controller.add_job(parallelism=2, completions=2)
+    first, second = controller.grant(job, 2)
+    ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+    controller.add_pod("healthy", job, first, status=ready)
+    controller.add_pod("broken", job, second, status=waiting_status("ErrImagePull"))
+    controller.serve(job)
+    controller.serve(job, after=3_600)
+    assert "Requeued" not in controller.events
+
+    other = controller.add_job("other", pod={"nodeSelector": selector}).pod
+    explanation = ExplainResponse(position=1, blockers=[{"code": code, "kind": kind}])
+    controller.view.client.allocator.explain.return_value = explanation
+    waits.watch(other.group, [other])
+    controller.run(waits._report(other.group, 3))
+    controller.serve(job)
+    assert ("Requeued" in controller.events) == gives_way
 
 
 def test_ready_timeout_also_applies_to_an_image_error(controller):

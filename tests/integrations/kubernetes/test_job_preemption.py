@@ -127,11 +127,20 @@ def test_job_without_its_image_gives_way_and_does_not_preempt_afterwards(site, o
         queue_job(site, name, 1, pod=URGENT if name == "broken" else {})
         eventually(site.placed)
     eventually(lambda: site.remove(*terminating(site)) or running_jobs(site) == {"broken"})
-    (pod,) = site.placed()
-    status = waiting_status("ImagePullBackOff")
-    site.plane.patch(f"{site.path}/pods/{pod}/status", {"status": status})
+    reported = set()
+
+    def has_given_way():
+        # If its back-off ends before the healthy Job is queued again, the broken one gets a new pod.
+        for pod in site.placed().keys() - reported:
+            reported.add(pod)
+            if pod.startswith("broken"):
+                status = waiting_status("ImagePullBackOff")
+                site.plane.patch(f"{site.path}/pods/{pod}/status", {"status": status})
+        site.remove(*terminating(site))
+        return running_jobs(site) == {"healthy"}
+
+    eventually(has_given_way)
     assert "could not pull its image" in site.await_event("broken", "Requeued")
-    await_replacement(site, "healthy")
     preemptions = site.logged("Preempting")
     site.await_event("broken", "NotPreempting")
     eventually(lambda: [state for _, state in site.states()] == [WAITING, LIVE])

@@ -79,6 +79,7 @@ CREATION_SECONDS: Final = 10.0
 BACK_OFF_MAX_SECONDS: Final = 600.0
 """The Job controller's longest delay before it creates a pod after failures."""
 _RECHECK_SECONDS: Final = 0.5
+_IMAGE_RECHECK_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -709,11 +710,23 @@ class GroupScheduler:
             subjects = [job.pod for job in group.jobs if job.pod.uid == owner]
             self._requester.report(group.agent, subjects, "NotReady", message, warning=True)
         failed, problem = self._find_timed_out(group, unready)
-        if failed and len(running) - len(failed) < self._count_needed(group, running):
-            if any(pod.lacks_image for pod in failed):
-                # Otherwise it would come back and preempt the work that it gives way to.
-                self._requeuer.require_start(group.agent)
-            await self._requeuer.requeue(group.agent, f"Pod {failed[0].name} {problem}")
+        if not failed or len(running) - len(failed) >= self._count_needed(group, running):
+            return
+        if self._ready_timeout == math.inf and self._may_await_image(running):
+            self._queue.add_after(group.agent, _IMAGE_RECHECK_SECONDS)
+            return
+        if any(pod.lacks_image for pod in failed):
+            # Otherwise it would come back and preempt the work that it gives way to.
+            self._requeuer.require_start(group.agent)
+        await self._requeuer.requeue(group.agent, f"Pod {failed[0].name} {problem}")
+
+    def _may_await_image(self, running: list[Pod]) -> bool:
+        """Return whether a requeue would end healthy pods, and free nothing that other work awaits."""
+        waits = self._requester.waits
+        has_healthy_pod = any(pod.node and not pod.lacks_image for pod in running)
+        return has_healthy_pod and not any(
+            waits.is_delayed_by(pod) or waits.awaits_node_of(pod) for pod in running
+        )
 
     def _find_timed_out(self, group: _Group, unready: list[Pod]) -> tuple[list[Pod], str]:
         """Return the pods that have had their time to start, and their problem."""

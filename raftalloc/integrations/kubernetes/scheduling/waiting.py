@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import Blocker, ExplainRequest
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED
 from raftalloc.integrations.kubernetes.model.pods import is_provided
+from raftalloc.integrations.kubernetes.placement.demand import requirements
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_wait
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 FIRST_SECONDS: Final = 1.0
 """A shorter wait gets no event."""
 INTERVAL_MAX_SECONDS: Final = 600.0
+_SHORTAGES: Final = (NO_CAPACITY, "NO_DEVICE")
 
 
 class WaitReporter:
@@ -64,6 +66,23 @@ class WaitReporter:
                         return True
                 elif blocker.kind in pod.resources and is_provided(blocker.kind):
                     return True
+        return False
+
+    def awaits_node_of(self, pod: Pod) -> bool:
+        """Return whether a request that could use a pod's node lacks a kind that the pod holds there."""
+        node = self._view.nodes.items.get(pod.node)
+        if node is None or node.cordon_reason:
+            return False
+        held = {"", *pod.resources}  # A shortage need not name one kind.
+        for agent, blockers in self._blockers.items():
+            waiting = self._waiting[agent][0]
+            lacking = {each.kind for each in blockers if each.code in _SHORTAGES}
+            if (
+                waiting.group != pod.group
+                and lacking & held
+                and node.accepts(requirements(waiting))
+            ):
+                return True
         return False
 
     def stop(self, agent: str) -> bool:
