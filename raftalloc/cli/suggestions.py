@@ -31,15 +31,27 @@ _MISSING_NAME: Final = {
 def reject_provider_capacity(name: str, words: Sequence[str], field: str) -> None:
     """Name `node register` if another command is given a provider's `KIND=AMOUNT`."""
     if amounts := [word for word in words if kind_scope(word.partition("=")[0]) == PROVIDER]:
-        command = shlex.join(["raftalloc", "node", "register", name, "--provider", *amounts])
+        command = _register_command(name, amounts)
         raise InvalidRequest(
             field, f"{amounts[0]!r:.60} is a provider's capacity", f"run `{command}`"
         )
 
 
+def _register_command(name: str, amounts: Sequence[str]) -> str:
+    return shlex.join(["raftalloc", "node", "register", name, "--provider", *amounts])
+
+
 def reject_resource_limits(name: str, words: Sequence[str], field: str) -> None:
     """Name the command that limits resources, if they are given as rates."""
-    words = [re.sub("^(max_)?connections=", "db_connections=", word) for word in words]
+    for word in words:
+        kind, _, count = word.partition("=")
+        if kind in ("connections", "max_connections") and count:
+            limit = shlex.join(["raftalloc", "limit", "set", name, f"concurrency={count}"])
+            register = _register_command(name, [f"db_connections={count}"])
+            remedy = (
+                f"for an API's calls in flight, run `{limit}`; for a database, run `{register}`"
+            )
+            raise InvalidRequest(field, f"{word!r:.60} is not a rate", remedy)
     reject_provider_capacity(name, words, field)
     if amounts := [word for word in words if base_kind(word.partition("=")[0]) in BASE_KINDS]:
         command = shlex.join(["raftalloc", "quota", "set", name, *amounts])

@@ -222,6 +222,11 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
     await through._caller.close_sessions(session_ids)
 
 
+def call_timeout(client: Client) -> float:
+    """Return the default time limit of a client's calls, in seconds."""
+    return client._caller.timeout
+
+
 def explain_outages(client: Client, find_remedy: Callable[[], str]) -> None:
     """Add a remedy to the error of each call that cannot reach the cluster."""
     client._caller.find_outage_remedy = find_remedy

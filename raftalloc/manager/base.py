@@ -85,6 +85,8 @@ class ManagerBase(AsyncOnly):
         self._lock = threading.Lock()
         self._is_closed = False
         self._unbound_limiters = UnboundLimiters(lambda: self._connect().background.limiters)
+        self._known_limits: dict[str, set[tuple[str, str]]] = {}
+        """The quota and agent of each limit, by provider, so that a series of changes lists them once."""
         self._is_blocking = False
         """Whether a `SyncResourceManager` runs every call on the background thread."""
 

@@ -1,15 +1,17 @@
 """Warn that a change starts a budget from zero or shuts teams out. The CLI shares these warnings.
 
-The change has been made by then, so a failed lookup only omits its warning.
+The change has been made by then, so a failed or slow lookup only omits its warning.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shlex
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import analytics_pb2, quotas_pb2, throttle_pb2
+from raftalloc.client.client import call_timeout
 from raftalloc.client.model.budgets import Budget, format_budget
 from raftalloc.client.model.rate_limits import covers_everyone
 from raftalloc.core.model.quotas import periods
@@ -20,7 +22,7 @@ from raftalloc.errors import RaftallocError, Rejected
 from raftalloc.manager.earlier_spending import read_spending
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping
 
     from raftalloc.client.client import Client
 
@@ -44,13 +46,39 @@ def adjust_call(quota: str, kind: str, amount: str) -> str:
 async def check_limits(client: Client, name: str) -> list[str]:
     """Return a warning if a provider's limits do not cover every team."""
     try:
-        listed = await client.throttle.list_limits(throttle_pb2.ListLimitsRequest(name=name))
+        return await check_coverage(client, name, await read_limits(client, name))
     except RaftallocError:
         return []
-    limits = [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
-    if not limits:
-        return [f"{name} now refuses every team without a budget; {suggest_shared_limit(name)}"]
-    return [] if any(map(covers_everyone, limits)) else [describe_allow_list(name)]
+
+
+async def read_limits(client: Client, name: str = "") -> list[throttle_pb2.RateLimit]:
+    """Return the visible limits that admit callers, of one provider or all."""
+    listed = await client.throttle.list_limits(throttle_pb2.ListLimitsRequest(name=name))
+    return [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
+
+
+async def check_coverage(
+    client: Client, name: str, limits: list[throttle_pb2.RateLimit]
+) -> list[str]:
+    """Like `check_limits`, for the result of `read_limits`."""
+    if limits:
+        return [] if any(map(covers_everyone, limits)) else [describe_allow_list(name)]
+    if await _is_scoped(client):
+        problem = f"no limit of {name} covers your teams now"
+        return [
+            f"{problem}, so it admits them only with a budget, and while no one else has a limit"
+        ]
+    return [f"{name} now refuses every team without a budget; {suggest_shared_limit(name)}"]
+
+
+async def _is_scoped(client: Client) -> bool:
+    """Return whether other teams' limits are hidden from the caller."""
+    try:
+        grants = (await client.access.who_am_i()).grants
+    except RaftallocError:  # A release without roles.
+        return False
+    bindings = [each.binding for each in grants if "view" in each.permissions]
+    return bool(bindings) and all(each.quota or each.pool for each in bindings)
 
 
 async def read_quotas(client: Client) -> Quotas:
@@ -67,19 +95,28 @@ async def check_budgets(
 ) -> list[str]:
     """Return warnings about the budgets that were added to or removed from the quotas in both mappings."""
     warnings: list[str] = []
+    # A report may take minutes. Here, all of them share the time of one ordinary call.
+    deadline = asyncio.get_running_loop().time() + call_timeout(client)
     for quota in sorted(before.keys() & after.keys()):
         kept = set(map(_key, before[quota].budgets))
         added = [each for each in after[quota].budgets if _key(each) not in kept]
         removed = _call_kinds(before[quota]) - _call_kinds(after[quota])
-        with contextlib.suppress(RaftallocError):
+        async with _try_until(deadline):
             for budget in added:
                 warnings += await _check_earlier_spending(
                     client, quota, budget, after[quota], adjust
                 )
         with contextlib.suppress(RaftallocError):
-            for provider in await _covered_providers(client, quota, removed):
+            for provider in await _covered_providers(client, quota, removed, deadline):
                 warnings += await _check_admission(client, quota, provider)
     return warnings
+
+
+@contextlib.asynccontextmanager
+async def _try_until(deadline: float) -> AsyncIterator[None]:
+    with contextlib.suppress(RaftallocError, TimeoutError):
+        async with asyncio.timeout_at(deadline):
+            yield
 
 
 def _key(budget: Budget) -> tuple[str, int, int]:
@@ -114,7 +151,9 @@ async def _check_earlier_spending(
     return [f"{problem}; {remedy}"]
 
 
-async def _covered_providers(client: Client, quota: str, kinds: set[str]) -> list[str]:
+async def _covered_providers(
+    client: Client, quota: str, kinds: set[str], deadline: float
+) -> list[str]:
     """Return the providers without any limit, for which budgets of these kinds admitted a quota."""
     if not kinds:
         return []
@@ -122,11 +161,10 @@ async def _covered_providers(client: Client, quota: str, kinds: set[str]) -> lis
     if any(periods.is_billed_kind(kind) and "." not in kind for kind in kinds):
         prices = (await client.analytics.get_prices()).prices
         providers.update(each.provider for each in prices.token_rates)
-        with contextlib.suppress(RaftallocError):  # A budget of tokens needs no prices.
+        async with _try_until(deadline):  # A budget of tokens needs no prices.
             report = await client.analytics.cost(analytics_pb2.CostRequest(quota=quota))
             providers.update(each.provider for each in report.api_usage)
-    limits = [each.limit for each in (await client.throttle.list_limits()).limits]
-    limited = {each.name for each in limits if each.rates or each.concurrency}
+    limited = {each.name for each in await read_limits(client)}
     return sorted(providers - limited - {""})
 
 

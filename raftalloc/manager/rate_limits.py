@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import throttle_pb2
@@ -18,6 +19,7 @@ from raftalloc.client.model.rate_limits import (
 )
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.registry import Identity
+from raftalloc.errors import RaftallocError
 from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
@@ -137,7 +139,13 @@ class RateLimitMixin(ManagerBase):
         self._connect().refresh_limiters(name)
         for warning in pattern_warnings(request.limit):
             _log.warning("%s", warning)
-        if not covers_everyone(request.limit):
+        if covers_everyone(request.limit):
+            self._known_limits.pop(name, None)
+            return RateLimit.of(response.status)
+        known = self._known_limits.setdefault(name, set())
+        is_first = not known  # Further limits shut no one else out.
+        known.add((quota, agent_id))
+        if is_first:
             await self._warn_if_teams_are_refused(name)
         return RateLimit.of(response.status)
 
@@ -164,13 +172,19 @@ class RateLimitMixin(ManagerBase):
         request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent_id))
         await self.client.throttle.delete_limit(request)
         self._connect().refresh_limiters(name)
-        await self._warn_if_teams_are_refused(name)
+        known = self._known_limits.get(name, set())
+        known.discard((quota, agent_id))
+        if not known or covers_everyone(throttle_pb2.RateLimit(quota=quota, agent_id=agent_id)):
+            await self._warn_if_teams_are_refused(name)
 
     async def _warn_if_teams_are_refused(self, name: str) -> None:
-        from raftalloc.manager.change_warnings import check_limits  # Slow to import.
+        from raftalloc.manager.change_warnings import check_coverage, read_limits  # Slow to import.
 
-        for warning in await check_limits(self.client, name):
-            _log.warning("%s", warning)
+        with suppress(RaftallocError):  # The change itself has succeeded.
+            limits = await read_limits(self.client, name)
+            self._known_limits[name] = {(each.quota, each.agent_id) for each in limits}
+            for warning in await check_coverage(self.client, name, limits):
+                _log.warning("%s", warning)
 
     async def resume_provider(self, name: str, *, quota: str = "") -> None:
         """Clear a provider's billing block and pause, close its breaker and restore its rate.

@@ -61,8 +61,8 @@ class SetupMixin(ManagerBase):
             after = await read_quotas(self.client)
             for warning in await check_budgets(self.client, before, after, adjust_call):
                 _log.warning("%s", warning)
-        for warning in (*plan.notes, *rejections[1:]):
-            _log.warning("%s", warning)
+        for problem in (*plan.notes, *rejections[1:]):
+            _log.warning("%s", problem)
         if rejections:
             raise rejections[0]
         return plan.changes

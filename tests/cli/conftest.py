@@ -116,7 +116,7 @@ def replica(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SyncRes
     monkeypatch.setattr(policy, "open_client", open_client)
     monkeypatch.setattr(connection, "open_client", open_client)
     monkeypatch.chdir(tmp_path)
-    with SyncResourceManager(data_dir=data_dir) as manager:
+    with SyncResourceManager(data_dir=data_dir, timeout=WAIT_TIMEOUT_S) as manager:
         yield manager
 
 

@@ -86,6 +86,7 @@ def test_json_after_the_separator_is_not_an_option():
             "node register postgres --provider db_connections=10",
         ),
         ("limit set mysql connections=5", "node register mysql --provider db_connections=5"),
+        ("limit set openai max_connections=5", "limit set openai concurrency=5"),
         ("limit set research gpu=2", "quota set research gpu=2"),
     ],
 )

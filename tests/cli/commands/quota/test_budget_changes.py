@@ -1,13 +1,17 @@
 """Commands and managers warn when a budget starts empty or a team is shut out, and their remedies work."""
 
+import asyncio
 import re
 import time
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc import TokenUsage
+from raftalloc.api.v1.access_pb2 import WhoAmIResponse
 from raftalloc.errors import Rejected
+from raftalloc.manager import change_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -110,3 +114,31 @@ def test_manager_warns_of_each_change_that_shuts_a_team_out(replica, caplog):
         "refuses every team that none of its limits covers",
         "now refuses every team without a budget",
     ]
+
+
+def test_series_of_changes_lists_limits_and_warns_only_at_its_ends(replica, caplog, monkeypatch):
+    read_limits = AsyncMock(wraps=change_warnings.read_limits)
+    monkeypatch.setattr(change_warnings, "read_limits", read_limits)
+    for agent in "abcde":
+        replica.set_rate_limit("llm", requests="60/min", agent_id=agent)
+    for agent in "abcde":
+        replica.delete_rate_limit("llm", agent_id=agent)
+    assert read_limits.await_count == 2
+    assert caplog.text.count("refuses every team") == 2
+
+
+def test_stalled_report_omits_only_its_own_warning(replica, caplog, monkeypatch):
+    replica.set_quota("lab", {}, budgets={"tokens.llm": "9/9d"})
+    monkeypatch.setattr(change_warnings, "call_timeout", lambda _: 0.01)
+    monkeypatch.setattr(change_warnings, "read_spending", lambda *_: asyncio.Event().wait())
+    replica.set_quota("lab", {}, budgets={"cpu": "9h/9d"})
+    assert "llm now refuses lab" in caplog.text
+
+
+@pytest.mark.parametrize(("quota", "subject"), [("lab", "your teams"), ("", "every team")])
+def test_warning_speaks_only_of_the_teams_that_the_caller_sees(run, quota, subject):
+    client = AsyncMock()
+    grant = {"binding": {"quota": quota}, "permissions": ["view"]}
+    client.access.who_am_i.return_value = WhoAmIResponse(grants=[grant])
+    (warning,) = run(change_warnings.check_coverage(client, "llm", []))
+    assert subject in warning
