@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 WARNING_INTERVAL_S: Final = 60.0
 FAILURE_GAP_S_MAX: Final = 10.0
 """Failures that are further apart belong to different outages."""
+REDIRECT_S_MAX: Final = 0.5
+"""Failures within this time may only be a call's search for the leader."""
 
 _log = logging.getLogger(__name__)
 
@@ -52,6 +54,12 @@ class Outages:
     def has_recent_failure(self) -> bool:
         """Whether calls are being attempted in vain."""
         return self._started_at is not None and self._now() <= self._failed_at + FAILURE_GAP_S_MAX
+
+    def explains_wait(self, waited_s: float) -> bool:
+        """Return whether attempts were failing before a call began its wait, or keep failing."""
+        if self._started_at is None or not self.has_recent_failure:
+            return False
+        return self.duration_s > waited_s or self._failed_at - self._started_at > REDIRECT_S_MAX
 
     def record_connection(self) -> None:
         self._members.was_reached = True

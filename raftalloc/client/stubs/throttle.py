@@ -22,6 +22,10 @@ class ThrottleService(generated.ThrottleService):
     def _terms(self) -> TermsCheck:
         return TermsCheck(self._caller)
 
+    def is_outage(self, waited_s: float) -> bool:
+        """Return whether the client's failures explain a reply that is this late."""
+        return self._caller.outages.explains_wait(waited_s)
+
     async def has_model_rates(self, timeout: float) -> bool:
         """Return whether the cluster lowers a single model's rate after a 429."""
         return await self._terms.has_rules(_MODEL_RATES_RULES, timeout)

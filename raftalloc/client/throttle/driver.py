@@ -161,7 +161,7 @@ class Driver:
                     CallOutcome.UNKNOWN,
                     billed=(bill, bill - slack, bill > LANE),
                 )
-            request = self.state.poll(now)
+            request = self.state.poll(now, self._service.is_outage)
             delay = self.state.next_poll(now) - now
             is_asleep = self.state.is_asleep
             must_remind = self.state.place.take_reminder()

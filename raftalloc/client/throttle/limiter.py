@@ -122,7 +122,8 @@ class RateLimiter(_Limiter):
             input_tokens: An upper estimate of the input tokens.
             output_tokens: An upper estimate of the output tokens.
             timeout: The longest duration to wait, or None for no limit. With 0, the call may ask
-                the cluster but does not wait for capacity.
+                the cluster but does not wait for capacity. It waits up to five seconds for the reply,
+                or about one if the client already knows of an outage.
             model: The model that is called. Each model has its own circuit breaker.
             prepaid: Count as providers do: charge the estimate on admission, capped at the burst,
                 so that the limit refills while the call runs. Refunds then add to the bound.
@@ -154,7 +155,10 @@ class RateLimiter(_Limiter):
         model: str = "",
         usage: TokenUsage | None = None,
     ) -> Permit | None:
-        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`."""
+        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`.
+
+        It can wait up to five seconds for a slow cluster's reply.
+        """
         cost = check_cost(requests, tokens, input_tokens, output_tokens)
         try:
             return await self._acquire(cost, 0, model, False, usage)
@@ -250,7 +254,10 @@ class SyncRateLimiter(_Limiter):
         model: str = "",
         usage: TokenUsage | None = None,
     ) -> Permit | None:
-        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`."""
+        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`.
+
+        It can wait up to five seconds for a slow cluster's reply.
+        """
         cost = check_cost(requests, tokens, input_tokens, output_tokens)
         try:
             return self._acquire(cost, 0, model, False, usage)

@@ -9,6 +9,7 @@ that `place` has. Times are seconds on a monotonic clock that keeps running whil
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -80,6 +81,8 @@ class _Outage:
     last_seen: float
     error: Unavailable
     has_failed: bool
+    is_known: bool
+    """Whether the client has seen attempts fail, even if no token request has ended."""
 
 
 class LimiterState:
@@ -344,15 +347,20 @@ class LimiterState:
             return min(self._next_request_at(), self._fallback.ready_at(head.cost, now))
         return self._next_request_at()
 
-    def poll(self, now: float) -> DrawRequest | None:
-        """Admit the waiters that can go, and return a token request if one is due."""
+    def poll(
+        self, now: float, is_outage: Callable[[float], bool] = lambda _waited_s: False
+    ) -> DrawRequest | None:
+        """Admit the waiters that can go, and return a token request if one is due.
+
+        `is_outage` tells an outage from a slow cluster, given how long a reply has taken so far.
+        """
         self._serve(now)
         if now < self._next_request_at():
             return None
         if self._outstanding is None:
             return self._start_request(now)
         self._overdue_at = now + TOKEN_REQUEST_TIMEOUT_S
-        self._on_unreachable(None, now)
+        self._on_unreachable(None, now, is_known=is_outage(now - self._sent_at))
         if self._is_in_line and not self._is_down:
             self.place.on_overdue()
         return None
@@ -459,7 +467,7 @@ class LimiterState:
         sent = self._end_request()
         if isinstance(error, (Unavailable, OutcomeUnknown, ReplicaFailed)):
             self._feedback.restore(sent.feedback, now)
-            self._on_unreachable(error, now)
+            self._on_unreachable(error, now, is_known=True)
             return
         self._outage = None
         if not (sent.head and isinstance(error, Rejected) and error.code in BUDGET_REFUSALS):
@@ -483,7 +491,7 @@ class LimiterState:
         self._halt(math.inf)
         self._queue.fail_all(error)
 
-    def _on_unreachable(self, cause: RaftallocError | None, now: float) -> None:
+    def _on_unreachable(self, cause: RaftallocError | None, now: float, *, is_known: bool) -> None:
         """Start or continue an outage. Without a cause, the token request is still outstanding."""
         reason = cause or "no reply within a second"
         error = Unavailable(f"rate limiter {self.caller.name} cannot reach the cluster: {reason}")
@@ -492,7 +500,8 @@ class LimiterState:
         if self._outage is not None and since - self._outage.last_seen <= 2 * RECHECK_S:
             since = self._outage.since
             error = error if cause else self._outage.error
-        self._outage = _Outage(since, now, error, has_failed=self._is_down or cause is not None)
+        has_failed = self._is_down or cause is not None
+        self._outage = _Outage(since, now, error, has_failed, is_known or has_failed)
         if self._credit is not None:
             self._credit.on_unreachable(since)
         if cause and now < self._held_until:
@@ -512,7 +521,8 @@ class LimiterState:
         if waiter.timeout != 0:
             return False
         is_refused = self._refusal is not None and self._queue.head is not waiter
-        return self._is_down or is_refused or self._fallback.ready_at(waiter.cost, now) < math.inf
+        is_known = self._outage is not None and self._outage.is_known
+        return is_known or is_refused or self._fallback.ready_at(waiter.cost, now) < math.inf
 
     def _serve(self, now: float) -> None:
         """Admit waiters in order of arrival, so that small calls cannot starve a large one."""
