@@ -158,6 +158,7 @@ class SharedQuery(Generic[Result]):
 
     def _save(self, new: _Saved[Result]) -> None:
         """Replace the results that `new` covers, which could otherwise outlive it."""
+        old: _Saved[Result]
         for old in self._unexpired(new.request):
             if new.result.covers(self._pending([*old.request_ids, *old.awaited_ids])):
                 self._saved.remove(old)
