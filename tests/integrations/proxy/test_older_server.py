@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.cli.local_cluster import LocalCluster
-from tests.integrations.proxy.test_team_keys import TOKENS, balance, thousand_tokens
+from tests.integrations.proxy.support import TOKENS, balance, thousand_tokens
 from tests.marks import skip_or_fail
 from tools.support import releases
 

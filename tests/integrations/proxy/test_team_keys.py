@@ -1,31 +1,19 @@
 """A team's key in daily use: limits by model, its balance, corrections, expiry and outages."""
 
-import json
-
 import pytest
 
 from raftalloc import SyncResourceManager
 from raftalloc.errors import Forbidden, Rejected
 from tests.integrations.llm.support import PROMPT, eventually
-from tools.support.mock_provider.replies import error_reply, json_reply
+from tests.integrations.proxy.support import TOKENS, balance, thousand_tokens
+from tools.support.mock_provider.replies import error_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
-TOKENS = {"tokens": "10000/30d"}
-
-
-def balance(team, **headers):
-    connection = team.send("/-/balance", None, "GET", prefix="", **headers)
-    return json.loads(connection.getresponse().read())
-
 
 def spent(team, manager):
     return manager.get_quota_usage(team.name).budgets[0].spent
-
-
-def thousand_tokens():
-    return json_reply({"usage": {"prompt_tokens": 100, "completion_tokens": 900}})
 
 
 @pytest.mark.parametrize(("subject", "other_status"), [("gpt-4o", 200), ("this key", 429)])

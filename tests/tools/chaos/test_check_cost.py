@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 from raftalloc.core.model import events as ev
-from tests.tools.chaos.test_checks import BOOKING, NODE, ended, grant
+from tests.tools.chaos.support import BOOKING, NODE, ended, grant
 from tools.chaos import audit
 from tools.chaos.checks import Entry, check_history
 from tools.chaos.history import History
