@@ -205,3 +205,25 @@ def test_random_tentative_bookings_never_exceed_the_limit(seed):
             harness.release(rng.choice(harness.live_grants()).allocation_id)
         harness.advance(rng.choice([0, MINUTE // 3, MINUTE]))
         assert state.quotas.charged(state.quotas.row("a"), state.kinds.column("cpu")) <= 4
+
+
+def test_tentative_booking_of_a_model_makes_no_firm_one_preempt():
+    booking = replace(BOOKING, demand=(("gpu", 2_000),), gpu_models=("A100",))
+    harness = Harness(
+        node("n", ("A100",) * 8),
+        SetQueue(preemption=LOWER_PRIORITY),
+        SetQuota("a", "", (("gpu:a100", 4_000),)),
+        allocate("a", gpu=2_000, priority=LOW),
+        replace(booking, priority=HIGH, tentative=False),
+    )
+    assert harness.submit(replace(booking, priority=LOW)).rejection is None
+    harness.advance_to(HOUR)
+    assert harness.events(Preempting) == []
+
+
+def test_two_bookings_notify_their_victims_together():
+    job = allocate("a", cpu=2, priority=LOW)
+    harness = Harness(node("n", cpu=16), quota("a", cpu=4), job, job, BOOKING, BOOKING)
+    harness.submit(SetQueue(preemption=LOWER_PRIORITY))
+    harness.advance_to(HOUR)
+    assert len(harness.events(ReservationOpened)) == 2

@@ -357,7 +357,8 @@ def _preempt(state: State, reservation: Reservation) -> Events:
     has_notified = booking.reservation_id in state.allocations.victims
     if victims and state.reservations.awaits_quota(booking.reservation_id):
         # Only `_retry_quota` may place it, and no work ends unless that lets it open.
-        if not fits_quota(state, reservation, victims):
+        leaving = [*victims, *for_reservation.notified_rows(state).tolist()]
+        if not fits_quota(state, reservation, leaving):
             return
     elif victims and not reservation.open and not has_notified:
         # Before the first notice, try to move to free capacity instead.
