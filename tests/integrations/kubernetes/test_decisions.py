@@ -552,7 +552,8 @@ def test_image_error_ends_healthy_pods_only_for_waiting_work(
     other = controller.add_job("other", pod={"nodeSelector": selector}).pod
     explanation = ExplainResponse(position=1, blockers=[{"code": code, "kind": kind}])
     controller.view.client.allocator.explain.return_value = explanation
-    waits.watch(other.group, [other])
+    launcher = controller.add_job("launcher", pod={"nodeSelector": {"zone": "elsewhere"}}).pod
+    waits.watch(other.group, [launcher, other])
     controller.run(waits._report(other.group, 3))
     controller.serve(job)
     assert ("Requeued" in controller.events) == gives_way

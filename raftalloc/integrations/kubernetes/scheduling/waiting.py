@@ -75,12 +75,12 @@ class WaitReporter:
             return False
         held = {"", *pod.resources}  # A shortage need not name one kind.
         for agent, blockers in self._blockers.items():
-            waiting = self._waiting[agent][0]
+            waiting = self._waiting[agent]
             lacking = {each.kind for each in blockers if each.code in _SHORTAGES}
             if (
-                waiting.group != pod.group
+                waiting[0].group != pod.group
                 and lacking & held
-                and node.accepts(requirements(waiting))
+                and any(node.accepts(requirements(each)) for each in waiting)
             ):
                 return True
         return False
