@@ -42,6 +42,7 @@ ANONYMOUS_COMMANDS = {
     "server/servicers/admin.py": "a trial on a copy of the state, which never reaches the log",
     "server/servicers/reservations.py": "ExtendSeries books what the caller's Reserve defined",
     "server/servicers/writer.py": "Tick, and SwitchRules in an embedded replica",
+    "server/transport/member_probe.py": "Tick, which extends leases before a leadership transfer",
     "service/leader/proposer.py": "TakeLead",
     "service/leader/ticker.py": "timers and heartbeat results",
     "service/leader/waiting_room.py": "DropClaims for absent rate-limit waiters",
