@@ -181,7 +181,9 @@ def test_late_booking_gives_way_to_a_higher_priority():
 def test_draw_from_a_late_booking_succeeds_after_its_remedy():
     harness = late_booking(cpu=4)
     draw = allocate("a", cpu=2, reservation_id=2)
-    assert harness.submit(draw).rejection.field == "tentative"
+    rejection = harness.submit(draw).rejection
+    assert rejection.field == "reservation_id"
+    assert rejection.number("late_ms") == 20 * MINUTE
     harness.submit(quota("a", cpu=4))
     harness.advance(MINUTE // 2)
     assert harness.submit(draw).status == GRANTED

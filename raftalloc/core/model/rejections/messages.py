@@ -212,6 +212,8 @@ def _variant_key(rejection: Rejection) -> str:
     code = rejection.code
     field = rejection.field
     numbers = dict(rejection.numbers)
+    if "late_ms" in numbers:
+        return "late"
     if "size.memory" in numbers:
         return GPU_MEMORY + NO_MATCH if numbers.get("card.memory") == 0 else GPU_MEMORY
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")

@@ -42,7 +42,7 @@ SPECS: Final = (
         remedy="allocate once the reservation has opened, and before its end",
         variants=(
             Variant(
-                "tentative",
+                "late",
                 "reservation {subject} has not opened, because running work still uses its quota",
                 "release that work or raise the quota",
             ),

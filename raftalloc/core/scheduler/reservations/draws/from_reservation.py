@@ -259,12 +259,12 @@ def _check_draw(
 ) -> Rejection | None:
     """Return a rejection unless one reservation can supply every member of the request."""
     subject = str(queued.reservation_id)
-    if state.reservations.is_late(reservation, state.now_ms):
-        lateness = (("late_ms", state.now_ms - reservation.event.start_ms),)
-        return Rejection(rejections.RESERVATION_NOT_OPEN, "tentative", subject, lateness)
     if not reservation.open:
-        window = (("start_ms", reservation.event.start_ms), ("end_ms", reservation.event.end_ms))
-        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
+        booking = reservation.event
+        times = [("start_ms", booking.start_ms), ("end_ms", booking.end_ms)]
+        if state.reservations.is_late(reservation, state.now_ms):
+            times.append(("late_ms", state.now_ms - booking.start_ms))
+        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, tuple(times))
     return (
         _check_remaining(reservation, queued)
         or _check_available(state, reservation, demand, queued.count)
