@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from raftalloc.api.v1 import access_pb2
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
+from raftalloc.core.model.default_agents import CLI_AGENT
 from raftalloc.errors import Forbidden, ReplicaFailed
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-DEFAULT_AGENT: Final = "cli"
+DEFAULT_AGENT: Final = CLI_AGENT
 _OWNER: Final = "local"
 
 

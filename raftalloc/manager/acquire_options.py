@@ -29,6 +29,7 @@ from raftalloc.client.model.requests import (
     ResourceRequest,
     check_bool,
 )
+from raftalloc.core.model.default_agents import PYTHON_AGENT
 from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
@@ -207,4 +208,4 @@ def default_agent_id() -> str:
         if program in ("-c", "-m")
         else re.findall("[0-9A-Za-z_]+", program[:_PROGRAM_LENGTH_MAX])
     )
-    return "-".join(["python", *words])
+    return "-".join([PYTHON_AGENT, *words])

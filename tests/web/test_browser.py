@@ -178,8 +178,23 @@ def test_queue_shows_the_reason_estimate_and_remedy(site):
 
 
 def test_queue_names_a_possible_deadlock(site):
-    row = site.visit("queue", q="A<IMG").locator("tbody tr")
+    client = site.manager.client
+    site.run(site.manager.register_node("postgres", {"db_connections": 1}, provider=True))
+    job = {"resources": {"db_connections": 1000}, "duration_ms": 0, "wait_ms": 7_200_000}
+    held = site.submit("nested_1", **job)
+    waiting = site.submit("nested_1", **job)
+    row = site.visit("queue", q="nested_1").locator("tbody tr")
     expect(row).to_contain_text(re.compile("Possible deadlock: .* request both parts at once"))
+    for each in (waiting, held):
+        request = allocator_pb2.TerminateRequest(allocation_id=each, reason="done")
+        site.run(client.allocator.terminate(request))
+    site.run(client.fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id="postgres")))
+
+
+def test_queue_names_no_deadlock_if_the_holder_has_an_end_time(site):
+    row = site.visit("queue", q="A<IMG").locator("tbody tr")
+    expect(row.locator(".remedy")).to_contain_text("by 1 core")
+    expect(row).not_to_contain_text("deadlock")
 
 
 def test_trying_a_request_is_linkable_and_explains_bad_input(site):

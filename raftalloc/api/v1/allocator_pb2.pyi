@@ -1879,6 +1879,7 @@ class ExplainResponse(_message.Message):
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     POSSIBLE_DEADLOCK_FIELD_NUMBER: _builtins.int
+    DEADLOCK_UNLIKELY_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1903,6 +1904,11 @@ class ExplainResponse(_message.Message):
     possible_deadlock: _builtins.str
     """For a pending request, a warning with a remedy if every holder of a kind that blocks it also
     waits for that kind. Otherwise empty.
+    """
+    deadlock_unlikely: _builtins.bool
+    """Whether the wait that `possible_deadlock` describes has an ordinary explanation: a holder has a
+    default agent ID, waits at a per-agent limit, or has an end time. Then show the warning only to
+    a caller that is known to hold what it waits for. A server before 0.8.0 never sets this.
     """
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
@@ -1983,10 +1989,11 @@ class ExplainResponse(_message.Message):
         reservation_id: _builtins.int = ...,
         holders: _types_pb2.Holders | None = ...,
         possible_deadlock: _builtins.str = ...,
+        deadlock_unlikely: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -13,14 +14,25 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.default_agents import is_default_agent
+from raftalloc.core.model.events.queue import Queued
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.quota.checks import check_agent_limits
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    compile_request,
+    end_time_ms,
+    required_members,
+)
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import State
 
 HOLDERS_MAX: Final = 3
 PENDING_CHECKED_MAX: Final = 10_000
 """Bounds the search for a deadlock to the oldest pending requests."""
+_LIMIT_CHECK_COST: Final = 40
+"""In microseconds."""
 _AMOUNT_MAX: Final = (1 << 63) - 1
 
 
@@ -86,15 +98,51 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     """Return whether a kind has holders, and each has a pending request for more of it."""
     work.spend(scan_cost(state))
     rows, _ = _holdings(state, shortage, view=None)
-    oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
-    waiting = [
-        state.strings.find(pending.queued.agent_id)
-        for pending in work.counted(oldest, 1)
-        # The started members of an array do not wait for the others.
-        if not pending.started and shortage.kind in dict(pending.queued.demand)
-    ]
+    waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage.kind)]
     holders = state.allocations.table.columns["agent"][rows]
     return bool(len(holders) and np.isin(holders, waiting).all())
+
+
+def is_ordinary_wait(state: State, shortage: Shortage) -> bool:
+    """Return whether something other than a deadlock explains why `all_holders_wait`.
+
+    A holder with an end time releases by itself. A default ID or a per-agent limit suggests that an
+    agent's grant and its request belong to independent jobs.
+    """
+    work.spend(scan_cost(state))
+    rows, _ = _holdings(state, shortage, view=None)
+    columns = state.allocations.table.columns
+    if columns["ends_ms"][rows].any():
+        return True
+    holders = set(np.flatnonzero(np.bincount(columns["agent"][rows])).tolist())
+    return any(
+        is_default_agent(queued.agent_id) or _exceeds_agent_limit(state, queued)
+        for queued in _requests_for(state, shortage.kind)
+        if state.strings.find(queued.agent_id) in holders
+    )
+
+
+def _requests_for(state: State, kind: str) -> Iterator[Queued]:
+    """Yield the oldest pending requests for a kind."""
+    oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
+    for pending in work.counted(oldest, 1):
+        # The started members of an array do not wait for the others.
+        if not pending.started and kind in dict(pending.queued.demand):
+            yield pending.queued
+
+
+def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
+    quotas = state.quotas
+    if not quotas.agent_usage.active:
+        return False
+    work.spend(_LIMIT_CHECK_COST)
+    demand = compile_request(state, queued)
+    if isinstance(demand, str):  # The name of an unknown kind.
+        return False
+    members = required_members(state, queued)
+    charge = build_charge(queued, demand, members, end_time_ms(state, queued))
+    chain = list(quotas.chain(quotas.charged_row(queued.agent_type)))
+    return any(check_agent_limits(state, charge, chain))
 
 
 def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:

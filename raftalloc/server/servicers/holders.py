@@ -25,6 +25,7 @@ from raftalloc.core.query.holders import (
     Shortage,
     all_holders_wait,
     find_shortage,
+    is_ordinary_wait,
     largest_holders,
     scan_cost,
 )
@@ -158,11 +159,13 @@ def add_to_explanation(
         if not explanation.HasField("holders"):
             explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
         if blocker.code in _SHORTAGE_CODES and all_holders_wait(state, shortage):
-            explanation.possible_deadlock = (
+            explanation.possible_deadlock = explanation.possible_deadlock or (
                 f"possible deadlock: every agent that holds this {shortage.kind} is waiting for more; "
                 "unless these are separate jobs that share an agent ID, request both parts at once"
             )
-            return
+            explanation.deadlock_unlikely = is_ordinary_wait(state, shortage)
+            if not explanation.deadlock_unlikely:
+                return
 
 
 @lru_cache(maxsize=RESULTS_MAX)

@@ -138,7 +138,7 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
     if not (_verdict_says_all(response) or _early_end_cause(response)):
         _print_causes(response)
-    if response.possible_deadlock:
+    if response.possible_deadlock and not response.deadlock_unlikely:
         output.print_line(response.possible_deadlock)
     if response.changes:
         changes = ", and ".join(change.message for change in response.changes)

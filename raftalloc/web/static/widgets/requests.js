@@ -126,7 +126,7 @@ function estimateView({ likely, start_ms, unknown, message, assumptions }) {
 }
 
 /** Returns one sentence for each independent cause of a wait, from the minimal blocker sets and any other shortage. */
-export function reasons({ sets, blockers, possible_deadlock }) {
+export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }) {
   const isShortage = ({ code, kind }) => kind && ["NO_CAPACITY", "NO_DEVICE"].includes(code);
   const shortagesByPlace = new Map();
   const sentences = [];
@@ -140,7 +140,7 @@ export function reasons({ sets, blockers, possible_deadlock }) {
   const named = sets.flatMap((set) => set.blockers.filter(isShortage).map(({ kind }) => kind));
   const lacking = blockers.filter((each) => isShortage(each) && each.available < each.asked && !named.includes(each.kind)).map(({ kind }) => kind);
   if (sets.length && lacking.length) sentences.push(`the nodes that it may use have too little free ${BOTH.format(new Set(lacking))}`);
-  if (possible_deadlock) sentences.push(possible_deadlock);
+  if (possible_deadlock && !deadlock_unlikely) sentences.push(possible_deadlock);
   const context = blockers.filter(({ code }) => !sets.length || CONTEXT_CODES.includes(code));
   return [...new Set([...sentences, ...context.map(describe)])].map(capitalize);
 }

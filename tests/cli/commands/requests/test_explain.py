@@ -190,3 +190,14 @@ def test_possible_deadlock_comes_before_the_smallest_change(fake_cluster, raftal
     )
     fake_cluster.respond("Explain", response)
     assert "both parts at once\nsmallest change" in raftalloc("explain", "7").stdout
+
+
+def test_unlikely_deadlock_appears_only_in_json(fake_cluster, raftalloc):
+    response = Response(
+        verdict=Response.VERDICT_MUST_WAIT,
+        possible_deadlock="possible deadlock",
+        deadlock_unlikely=True,
+    )
+    fake_cluster.respond("Explain", response)
+    assert "deadlock" not in raftalloc("explain", "7").stdout
+    assert "possible deadlock" in raftalloc("explain", "7", "--json").stdout
