@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.requires.futures import is_bare
-from raftalloc.manager.requires.holds import Hold, blocking_request, lazy_holds
+from raftalloc.manager.requires.holds import Hold, blocking_request, lazy_holds, warn_once
 from raftalloc.manager.requires.lazy_results import Held, extend_hold
 
 if TYPE_CHECKING:
@@ -32,6 +32,10 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # All functions that one of these decorators returns share a code object.
 _CONTEXT_MANAGER: Final = cast("Any", contextmanager)(iter).__code__
 _ASYNC_CONTEXT_MANAGER: Final = cast("Any", asynccontextmanager)(aiter).__code__
+_DEFERRED_BODY: Final = (
+    "must wait for resources, so its body runs after the call has returned and sees later changes "
+    "to its arguments; make it an `async def` and await each call, or pass copies"
+)
 
 
 class _Source:
@@ -155,6 +159,7 @@ class _Calls:
         if protocol and asyncio._get_running_loop() and self._source.is_contended():
             # Put the call off, to a coroutine whose wait does not block the loop.
             if protocol is asyncio.Future:
+                warn_once(self._name, _DEFERRED_BODY)
                 return asyncio.create_task(self._await_future(*args, **kwargs))
             if protocol is AsyncIterator:
                 return self._iterate_async(*args, **kwargs)

@@ -1,6 +1,7 @@
 """A future that a decorated function returns keeps its grant for as long as its work runs."""
 
 import asyncio
+import re
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -8,6 +9,7 @@ import pytest
 
 from raftalloc import Rejected, ResourceRequest, SyncResourceManager
 from raftalloc.client.rpc.loop_thread import LoopThread
+from raftalloc.manager.requires.holds import warn_once
 
 AGENT = "crawler-7d9f8b6c5-x2k4q"
 
@@ -106,6 +108,21 @@ def test_task_awaits_a_task_of_the_same_function(run, requires):
 
     start = requires(True)(lambda depth: asyncio.create_task(crawl(depth)))
     assert run(crawl(3)) == 3
+
+
+@pytest.mark.parametrize(("calls", "warnings"), [(1, 0), (3, 1)])
+def test_deferred_body_warns_once(run, requires, caplog, calls, warnings):
+    @requires(True)
+    def start_upload():
+        return asyncio.create_task(asyncio.sleep(0))
+
+    async def scenario():
+        for _ in range(2):
+            await asyncio.gather(*(start_upload() for _ in range(calls)))
+
+    warn_once.cache_clear()
+    run(scenario())
+    assert len(re.findall("start_upload, which `requires` .* `async def`", caplog.text)) == warnings
 
 
 def test_blocking_request_for_the_grant_of_a_task_is_rejected(run, manager, requires):
