@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
@@ -9,8 +10,10 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.long_waits import BLOCKS_LOOP
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unpin, uses_node
+from raftalloc.client.handles.reuse import reuse_error
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.names import check_name
@@ -28,7 +31,9 @@ from raftalloc.manager.acquire_options import (
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.dropped_handles import hand_out
+from raftalloc.manager.missing_cluster import add_advice
 from raftalloc.manager.misuse import AsyncOnly
+from raftalloc.manager.requires.holds import Owner
 from raftalloc.manager.requires.self_waits import SelfWaitGuard, is_available
 from raftalloc.values.quantities import Amount
 
@@ -72,6 +77,8 @@ class AllocationMixin(ManagerBase):
         are released at the end of the block, by `close`, or when the program exits. If the process
         is killed, whether holding or waiting, the lease expires. Dropping an unreleased handle
         logs a warning, and releases nothing.
+
+        Call `acquire` for each block. Entering a released handle raises `InvalidRequest`.
 
         Example:
             async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer", local=True):
@@ -191,6 +198,7 @@ class AllocationMixin(ManagerBase):
         messages = list(map(_to_message, requests))  # Validate every request before sending any.
         if not (largest_first and messages):
             return await self._session().gather(map(self.allocate_resources, requests))
+        BLOCKS_LOOP.set(Owner.of_request().blocks_loop)
         connection = self._connect()
         return await connection.thread.call(
             connection.background.allocate_largest_first(messages), discard_all
@@ -236,11 +244,21 @@ class AllocationMixin(ManagerBase):
             acquiring = _acquire_in_own_quota(guard, session.client, message, deadline)
             allocation = await connection.thread.call(acquiring, discard)
         except Rejected as error:
-            await session.call(check_pins(session.client, message, options, error))
+            try:
+                await session.call(check_pins(session.client, message, options, error))
+            except Rejected as clearer:
+                if connection.lacks_cluster:
+                    add_advice(clearer)
+                raise
             raise
+        finally:
+            del self  # An error's traceback must not keep a dropped manager connected.
         if options.get("cancel_on_loss"):
             allocation._cancel_on_loss()
-        return allocation if is_decorated else hand_out(allocation, options.get("on_notice"))
+        if is_decorated:
+            return allocation
+        allocation._detect_reuse()
+        return hand_out(allocation, options.get("on_notice"))
 
 
 async def _acquire_in_own_quota(
@@ -280,10 +298,12 @@ class PendingAllocation(AsyncOnly, Coroutine[Any, Any, Allocation]):
         self.close()
 
     def __await__(self) -> Generator[Any, None, Allocation]:
+        if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
+            raise reuse_error("the result of one call can be entered or awaited only once")
         return self._coroutine.__await__()
 
     async def __aenter__(self) -> Allocation:
-        self._allocation = await self._coroutine
+        self._allocation = await self
         return await self._allocation.__aenter__()
 
     async def __aexit__(self, *exception: Any) -> None:

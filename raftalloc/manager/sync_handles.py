@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftalloc.client.handles.nesting import enter_block
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.manager.decorator import not_a_decorator
@@ -134,7 +133,7 @@ class SyncAllocation:
             self._manager.run(self.asynchronous.release())
 
     def __enter__(self) -> Self:
-        enter_block(self.asynchronous._trackers)
+        self.asynchronous._enter_block()
         return self
 
     def __exit__(

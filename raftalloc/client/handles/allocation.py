@@ -15,6 +15,7 @@ from raftalloc.client.handles.granted_rates import GrantedRates
 from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.nesting import enter_block
 from raftalloc.client.handles.reactions import LossGuard, NoticeCallback, on_this_loop
+from raftalloc.client.handles.reuse import ReuseCheck
 from raftalloc.client.handles.tracking import (
     ENDED_CODES,
     AllocationTracker,
@@ -132,6 +133,7 @@ class Allocation:
         self._listeners: list[Callable[[], None]] = []
         self._is_acquired = False
         self._guard: LossGuard | None = None
+        self._reuse: ReuseCheck | None = None
         self._releasing = asyncio.Lock()
         self._moves: deque[Move] = deque()
         self._tracker: AllocationTracker | None = None
@@ -498,7 +500,7 @@ class Allocation:
                 self._session.monitor.add(tracker)
 
     async def __aenter__(self) -> Self:
-        enter_block(self._trackers)
+        self._enter_block()
         if self._guard is not None:
             self._guard.enter()
             self._listen(self._guard.check)
@@ -519,6 +521,17 @@ class Allocation:
             await self._release_on_exit()
         if self._guard is not None and reports_loss:
             self._guard.raise_if_lost()
+
+    def _enter_block(self) -> None:
+        trackers = self._trackers
+        if self._reuse is not None:
+            self._reuse.enter(self.id, is_released=all(each.is_given_up for each in trackers))
+        enter_block(trackers)
+
+    def _detect_reuse(self) -> None:
+        # Members are checked separately, because each may go to a worker of its own.
+        for handle in {self, *self.members}:
+            handle._reuse = ReuseCheck()
 
     def _cancel_on_loss(self) -> None:
         self._guard = LossGuard(lambda: self.lost)

@@ -30,15 +30,6 @@ def record_own(allocations: Iterable[types_pb2.Allocation]) -> None:
             _OWN_GRANTS.popitem(last=False)
 
 
-def holds_only_here(agent_id: str, holders: types_pb2.Holders) -> bool:
-    """Return whether an agent is a holder with one grant, which this process received."""
-    return any(
-        each.allocations_count == 1 and (each.allocation_id, each.granted_ms) in _OWN_GRANTS
-        for each in holders.agents
-        if each.agent_id == agent_id
-    )
-
-
 def describe_reason(rejection: types_pb2.Rejection) -> str:
     """Return the message of a rejection, followed by its holders."""
     return "; ".join(filter(None, (rejection.message, describe_holders(rejection.holders))))

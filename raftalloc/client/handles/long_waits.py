@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.handles.holders import describe_reason, holds_only_here
-from raftalloc.client.handles.nesting import enclosing_tokens
+from raftalloc.client.handles.holders import describe_reason
+from raftalloc.client.handles.nesting import enclosing_tokens, find_allocations
 from raftalloc.client.rpc.retry import loop_time
+from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -26,6 +27,12 @@ REPORTS_PER_MINUTE: Final = 5
 """Bounds the log lines of a client that has thousands of pending requests."""
 WAIT_NOTE: Final[ContextVar[Callable[[], str]]] = ContextVar("raftalloc_wait_note", default=str)
 """Returns a cause of the current request's wait that only this process knows, or ""."""
+BLOCKS_LOOP: Final = ContextVar("raftalloc_blocks_loop", default=False)
+"""Whether the current request is a blocking call on the thread of a running event loop."""
+_BLOCKED_LOOP_NOTE: Final = (
+    "this wait blocks an event loop, so its other tasks cannot run or release anything: in async "
+    "code, await the request with ResourceManager, or put `requires` on an `async def`"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -35,35 +42,52 @@ class WaitReporter:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._reported_at: deque[float] = deque(maxlen=REPORTS_PER_MINUTE)
+        self._reported_at: defaultdict[bool, deque[float]] = defaultdict(
+            lambda: deque(maxlen=REPORTS_PER_MINUTE)
+        )
+        """By `BLOCKS_LOOP`, so that ordinary waits cannot crowd out the report of a hang."""
 
     async def report_later(
         self, request: allocator_pb2.AllocateRequest, queued: allocator_pb2.Queued
     ) -> None:
         """Log the request's position, reason and holders, unless this is cancelled first."""
         await asyncio.sleep(REPORT_DELAY_S)
-        times = self._reported_at
+        blocks_loop = BLOCKS_LOOP.get()
+        times = self._reported_at[blocks_loop]
         is_limited = len(times) == REPORTS_PER_MINUTE and loop_time() - times[0] < 60
         if is_limited or not _log.isEnabledFor(logging.WARNING):
             return
         times.append(loop_time())
+        causes = [describe_reason(queued.why), WAIT_NOTE.get()()]
+        if blocks_loop:
+            causes.append(_BLOCKED_LOOP_NOTE)
         _log.warning(
             "request %d of agent %s is waiting at position %d, as of %.0f s ago: %s",
             queued.request_id,
             request.agent_id,
             queued.position,
             REPORT_DELAY_S,
-            "; ".join(filter(None, (describe_reason(queued.why), WAIT_NOTE.get()()))),
+            "; ".join(filter(None, causes)),
         )
-        # Only a caller that holds something can be part of a deadlock, so other waits cost no call.
-        if enclosing_tokens() or holds_only_here(request.agent_id, queued.why.holders):
-            await self._report_deadlock(queued.request_id, request.agent_id)
+        if deadlock := await self._find_deadlock(queued.request_id):
+            _log.warning(
+                "request %d of agent %s: %s", queued.request_id, request.agent_id, deadlock
+            )
 
-    async def _report_deadlock(self, request_id: int, agent_id: str) -> None:
+    async def _find_deadlock(self, request_id: int) -> str:
+        """Return the server's warning if a block around the request holds a kind that it waits for.
+
+        The server sees only agent IDs, which independent jobs may share.
+        """
+        tokens = enclosing_tokens()
+        if not tokens:
+            return ""
         question = allocator_pb2.ExplainRequest(request_id=request_id, without_estimate=True)
         with suppress(RaftallocError):
             answer = await self._client.allocator.explain(question, timeout=_EXPLAIN_TIMEOUT_S)
             if answer.possible_deadlock:
-                _log.warning(
-                    "request %d of agent %s: %s", request_id, agent_id, answer.possible_deadlock
-                )
+                awaited = {requested_kind(each.kind) for each in answer.blockers}
+                enclosing = await find_allocations(self._client, tokens)
+                if any(awaited.intersection(each.resources) for each in enclosing):
+                    return answer.possible_deadlock
+        return ""

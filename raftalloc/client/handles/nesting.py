@@ -60,6 +60,12 @@ def _open_blocks() -> list[AllocationTracker]:
     return [tracker for each in _BLOCKS.get() if (tracker := each()) and tracker.is_held]
 
 
+async def find_allocations(client: Client, tokens: Mapping[int, int]) -> list[types_pb2.Allocation]:
+    """Return the cluster's live allocations that have these IDs and fencing tokens."""
+    found = await client.allocator.get_many(list(tokens))
+    return [each for each in found if each and each.fencing_token == tokens[each.id]]
+
+
 async def warn_of_deadlock(client: Client, request: allocator_pb2.AllocateRequest) -> None:
     """Warn if a request still waits after a moment, for capacity that its caller holds.
 
@@ -86,8 +92,7 @@ async def name_deadlock(
         return None
     with suppress(RaftallocError, TimeoutError):  # The plain rejection is still right.
         async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
-            found = await client.allocator.get_many(list(tokens))
-            parents = [each for each in found if each and each.fencing_token == tokens[each.id]]
+            parents = await find_allocations(client, tokens)
             for kind in sorted(request.resources):
                 holders = [each for each in parents if kind in each.resources]
                 if holders and (

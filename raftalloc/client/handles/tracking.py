@@ -116,6 +116,11 @@ class AllocationTracker:
         return not (self._release_requested or self._has_ended)
 
     @property
+    def is_given_up(self) -> bool:
+        """Whether the holder has begun the release, which may have yet to reach the cluster."""
+        return self._release_requested
+
+    @property
     def cards(self) -> tuple[GpuCard, ...]:
         """The cards of the current allocation. Raises the error that prevented reading them."""
         if not self.message.devices:

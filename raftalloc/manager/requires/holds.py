@@ -60,6 +60,10 @@ class Owner:
         return blocked
 
     @property
+    def blocks_loop(self) -> bool:
+        return self.is_blocked and self.loop is not None
+
+    @property
     def has_ended(self) -> bool:
         if self.task is None:
             return not self.thread.is_alive()

@@ -16,7 +16,7 @@ from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
-from raftalloc.client.handles.long_waits import WAIT_NOTE
+from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.results import Refusal
@@ -85,6 +85,7 @@ class SelfWaitGuard:
                 return allocation
 
     async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
+        BLOCKS_LOOP.set(self._caller.blocks_loop)
         # A future wakes its caller before it runs the callback that releases its hold.
         for finished in filter(self._is_rival, _grants_of_done_futures()):
             await discard(finished)
@@ -202,7 +203,7 @@ class SelfWaitGuard:
     def _blocked_grants(self) -> list[Allocation]:
         """Return the grants that only the event loop which the caller blocks can release."""
         caller = self._caller
-        if not (caller.is_blocked and caller.loop):
+        if not caller.blocks_loop:
             return []
         holds = lazy_holds()
         blocked = [hold.allocation for hold in holds if self._blocks_future(hold)]
