@@ -1,0 +1,82 @@
+"""Explain the rejections of an embedded replica that opened only because no cluster was found.
+
+A program that runs as another user, as under systemd, does not find its author's cluster. The usual
+remedy would then be to register something that the author has already registered.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.errors import Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from google.protobuf.message import Message
+
+    from raftalloc.client.rpc.transport import Response, Transport
+
+ADVICE: Final = (
+    "no cluster was found for this user, so this program runs its own embedded allocator; to use a "
+    "cluster, set RAFTALLOC_ENDPOINTS, pass its config_path, or run `raftalloc connect` as this user"
+)
+_MISSING_SETUP: Final = (
+    "UNKNOWN_KIND",
+    "UNKNOWN_NODE",
+    "UNKNOWN_POOL",
+    "UNKNOWN_QUOTA",
+    "UNKNOWN_RATE_LIMIT",
+    "UNSATISFIABLE",
+)
+
+
+def add_advice(error: Rejected) -> None:
+    """Extend the remedy of an error that missing set-up can cause."""
+    error.remedy = _extend(error.code, error.remedy)
+    message, fields = error.args
+    error.args = message, {**fields, "remedy": error.remedy}
+
+
+class AdvisingTransport:
+    """A `Transport` that adds the advice to the rejections of `inner`."""
+
+    def __init__(self, inner: Transport) -> None:
+        self._inner = inner
+        self.stream = inner.stream
+        self.duplex = inner.duplex
+        self.close = inner.close
+
+    async def unary(
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        *,
+        timeout: float,
+        metadata: Sequence[tuple[str, str]] = (),
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
+        try:
+            response, trailers = await self._inner.unary(
+                method, request, response_type, timeout=timeout, metadata=metadata
+            )
+        except Rejected as error:
+            add_advice(error)
+            raise
+        for outcome in _outcomes(response):
+            if outcome.HasField("rejected"):
+                outcome.rejected.remedy = _extend(outcome.rejected.code, outcome.rejected.remedy)
+        return response, trailers
+
+
+def _outcomes(response: Message) -> Sequence[allocator_pb2.AllocateResponse]:
+    if isinstance(response, allocator_pb2.AllocateBatchResponse):
+        return response.responses
+    return [response] if isinstance(response, allocator_pb2.AllocateResponse) else []
+
+
+def _extend(code: str, remedy: str) -> str:
+    if code not in _MISSING_SETUP or ADVICE in remedy:
+        return remedy
+    return f"{remedy}; {ADVICE}" if remedy else ADVICE
