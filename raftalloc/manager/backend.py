@@ -7,6 +7,7 @@ renewing leases while the application's loop is blocked. Opening and closing blo
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import os
 import shlex
@@ -26,12 +27,14 @@ from raftalloc.config import clusters, discovery, load_config
 from raftalloc.config.options import EMBEDDED_REPLICA, Config
 from raftalloc.errors import ConfigError, DataDirectoryError, InvalidRequest
 from raftalloc.manager.embedded_data import default_directory, is_in_use, set_aside_command
+from raftalloc.manager.missing_cluster import AdvisingTransport
 from raftalloc.manager.setup_warning import SetupWarning
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.agent.machine_lock import MachineLock
+    from raftalloc.client.rpc.transport import Transport
     from raftalloc.security.files import TlsFiles
 
 _log = logging.getLogger(__name__)
@@ -69,6 +72,16 @@ def find_cluster(target: Target) -> Target | None:
     endpoints = target.endpoints or found.endpoints
     found_in = found.source.path if found.source.is_elsewhere else ""
     return Target(None, endpoints, None, target.tls or found.tls(), target.token, found_in)
+
+
+def lacks_cluster(target: Target) -> bool:
+    """Return whether an embedded target would have used the user's cluster, had there been one."""
+    if target.config_path is not None or target.data_dir is not None:
+        return False
+    try:
+        return discovery.find_cluster() is None
+    except (ConfigError, OSError):
+        return False
 
 
 def _has_embedded_data() -> bool:
@@ -202,6 +215,7 @@ class EmbeddedBackend:
 
         self._directory = directory
         self._users = 0
+        self._stays_open = False
         self._config_path = config.path if config else ""
         self._machine_lock: MachineLock | None = None
         self._claiming = asyncio.Lock()
@@ -214,9 +228,11 @@ class EmbeddedBackend:
             self.thread.stop()
             raise
 
-    def create_client(self, timeout: float) -> Client:
+    def create_client(self, timeout: float, *, lacks_cluster: bool = False) -> Client:
         """Create a client for the current event loop."""
-        direct = self._replica.transport
+        direct: Transport = self._replica.transport
+        if lacks_cluster:
+            direct = AdvisingTransport(direct)
         transport = direct if self.thread.is_current else ThreadedTransport(direct, self.thread)
         return Client(transport=transport, timeout=timeout)
 
@@ -230,7 +246,17 @@ class EmbeddedBackend:
                 self._machine_lock = await claim_machine(sharing_remedy=remedy)
                 self._machine_lock.set_holder(self._directory)
 
+    def keep_open(self) -> None:
+        """Stay open until the program exits, so that its next manager need not recover the data."""
+        with self._lock:
+            if not self._stays_open:
+                self._stays_open = True
+                self._users += 1
+                atexit.register(self.close)
+
     def close(self) -> None:
+        if self.thread.is_inherited:
+            return
         with self._lock:
             self._users -= 1
             if self._users:

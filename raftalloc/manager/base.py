@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 import threading
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from raftalloc.client.client import TIMEOUT_S, Client, check_reachable
 from raftalloc.client.handles.session import Session
@@ -16,8 +16,10 @@ from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.registry import UnboundLimiters
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.backend import Target, find_cluster
+from raftalloc.manager.client_views import anchored_view
 from raftalloc.manager.connection import Connection
 from raftalloc.manager.copies import Settings, export_settings, restore_copy
+from raftalloc.manager.lifetime import Anchor, collect_dropped_managers
 from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.values.times import (
     Duration,
@@ -33,7 +35,10 @@ if TYPE_CHECKING:
 
 
 class ManagerBase(AsyncOnly):
-    """Opens a `Connection` on first use."""
+    """Opens a `Connection` on first use.
+
+    Nothing that the manager owns may refer back to it, or only the garbage collector could free it.
+    """
 
     def __init__(
         self,
@@ -82,9 +87,11 @@ class ManagerBase(AsyncOnly):
         )
         self._timeout = to_seconds(timeout, field="timeout")
         self._connection: Connection | None = None
+        self._anchor: Anchor | None = None
         self._lock = threading.Lock()
         self._is_closed = False
-        self._unbound_limiters = UnboundLimiters(lambda: self._connect().background.limiters)
+        self._unbound_limiters = UnboundLimiters()
+        self._client_views: WeakKeyDictionary[Session, Client] = WeakKeyDictionary()
         self._known_limits: dict[str, set[tuple[str, str]]] = {}
         """The quota and agent of each limit, by provider, so that a series of changes lists them once."""
         self._is_blocking = False
@@ -116,7 +123,8 @@ class ManagerBase(AsyncOnly):
 
         Allocations from `acquire` are released; others stay active until they are released or
         expire. Rate limiters fail their waiting calls, and unsettled permits are charged at their
-        estimates. A manager that is still open when the program exits is closed then.
+        estimates. A manager that is still open when the program exits is closed then. One that the
+        program drops disconnects once its grants, waits, limiters and resource tracking have ended.
         """
         if connection := self._detach():
             await connection.aclose()
@@ -135,7 +143,11 @@ class ManagerBase(AsyncOnly):
                 raise InvalidRequest(
                     "client", "needs a running event loop", "use it in a coroutine"
                 ) from None
-        return self._session().client
+        session = self._session()
+        view = self._client_views.get(session)
+        if view is None:
+            view = self._client_views[session] = anchored_view(session.client, self._anchor)
+        return view
 
     async def __aenter__(self) -> Self:
         await self.initialize()
@@ -166,12 +178,14 @@ class ManagerBase(AsyncOnly):
         check_native_threads()
         connection = self._connection
         if connection is None:
+            collect_dropped_managers()
             with self._lock:
                 if self._is_closed:
                     raise closed_error()
                 if self._connection is None:
-                    self._connection = Connection(self._target, self._timeout)
-                    atexit.register(self._close_blocking)
+                    opened = Connection(self._target, self._timeout)
+                    self._anchor = Anchor(opened, self._close_blocking)
+                    self._connection = opened
                 connection = self._connection
         if connection.thread.is_inherited:
             raise forked_error()
@@ -183,8 +197,10 @@ class ManagerBase(AsyncOnly):
             connection = self._connection
             self._connection = None
             self._is_closed = True
-        atexit.unregister(self._close_blocking)
-        return None if connection is None or connection.thread.is_inherited else connection
+            anchor = self._anchor
+            self._anchor = None
+            self._client_views.clear()
+        return connection if anchor and anchor.lifetime.end() else None
 
     def _close_blocking(self) -> None:
         if connection := self._detach():

@@ -9,19 +9,26 @@ application's loop. All other calls stay on the caller's loop, which saves two t
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions
 from raftalloc.client.handles.session import Session
-from raftalloc.manager.backend import ClusterBackend, EmbeddedBackend, Target, open_backend
+from raftalloc.manager.backend import (
+    ClusterBackend,
+    EmbeddedBackend,
+    Target,
+    lacks_cluster,
+    open_backend,
+)
 from raftalloc.manager.setup_warning import without_setup_warning
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.agent.node import NodeAgent
+    from raftalloc.client.client import Client
 
 
 class Connection:
@@ -32,6 +39,10 @@ class Connection:
         self._is_private = target.data_dir is not None
         self._backend = open_backend(target)
         self._sessions: dict[asyncio.AbstractEventLoop, Session] = {}
+        self._closings: dict[asyncio.AbstractEventLoop, asyncio.Task[None] | None] = {}
+        """The tasks in which `wind_down` closes sessions; None until the loop has started one."""
+        self.lacks_cluster = self.cluster is None and lacks_cluster(target)
+        """Whether the replica is embedded only because no cluster was found."""
         self._agent: NodeAgent | None = None
         self._agent_lock = asyncio.Lock()
         self.thread = self._backend.thread
@@ -57,7 +68,7 @@ class Connection:
             return [self.background, *self._sessions.values()][-1]
         if loop not in self._sessions:
             self._drop_closed_loops()
-            client = self._backend.create_client(self._timeout)
+            client = self._create_client()
             rollbacks = self.background.rollbacks
             self._sessions[loop] = Session(client, timeout=self._timeout, rollbacks=rollbacks)
         return self._sessions[loop]
@@ -122,6 +133,50 @@ class Connection:
         finally:
             self._backend.close()
 
+    def wind_down(self) -> bool:
+        """Free what a dropped manager no longer needs, and return whether `close_dropped` may follow.
+
+        Run this on `thread`.
+        """
+        sessions = self._sessions.copy()
+        self.background.limiters.forget_recent()
+        if self._agent or any(each.has_work for each in (*sessions.values(), self.background)):
+            return False
+        if self.cluster is None:
+            return True
+        for loop in sessions.keys() - self._closings.keys():
+            self._closings[loop] = None
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(self._start_closing, sessions[loop])
+        return all(
+            loop.is_closed() or (task and task.done()) for loop, task in self._closings.items()
+        )
+
+    def close_dropped(self) -> None:
+        """Close after `wind_down`. An embedded replica stays open."""
+        if isinstance(self._backend, EmbeddedBackend):
+            self._backend.keep_open()
+        try:
+            self.thread.block_on(self._disconnect_closed_loops())
+        finally:
+            self.close()
+
+    def _start_closing(self, session: Session) -> None:
+        """Close a session's channels on its loop. `close` frees its idempotency sessions."""
+        task = asyncio.create_task(session.client._router.close(), name="close-dropped-client")
+        self._closings[task.get_loop()] = task
+
+    async def _disconnect_closed_loops(self) -> None:
+        for loop, session in self._sessions.items():
+            if loop.is_closed():
+                with suppress(RuntimeError):  # The loop was closed with tasks still running.
+                    await session.client._router.close()
+
+    def _create_client(self) -> Client:
+        if isinstance(self._backend, EmbeddedBackend):
+            return self._backend.create_client(self._timeout, lacks_cluster=self.lacks_cluster)
+        return self._backend.create_client(self._timeout)
+
     async def _found_cluster_has_machine(self) -> bool:
         from raftalloc.agent.offer import is_offered_by
 
@@ -145,10 +200,10 @@ class Connection:
             from raftalloc.agent.offer import is_offered_by
 
             # A node from an earlier run can be granted before the program starts tracking.
-            async with self._backend.create_client(self._timeout) as client:
+            async with self._create_client() as client:
                 if await is_offered_by(client):
                     await self._backend.claim_machine()
-        client = self._backend.create_client(self._timeout)
+        client = self._create_client()
         return Session(client, timeout=self._timeout, thread=self.thread)
 
     async def _close_background(self) -> None:

@@ -15,6 +15,7 @@ import asyncio
 import functools
 import inspect
 import os
+import weakref
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.model.requests import ResourceRequest
+    from raftalloc.client.rpc.loop_thread import LoopThread
     from raftalloc.manager.decorator import Requirement
     from raftalloc.security.files import TlsFiles
     from raftalloc.values.quantities import Amount
@@ -95,7 +97,7 @@ class ResourceManager(
     - `Unauthenticated` or `Forbidden` if the client certificate does not permit the call.
     """
 
-    _sync: SyncResourceManager | None = None
+    _sync: weakref.ref[SyncResourceManager] | None = None
 
     @property
     def sync(self) -> SyncResourceManager:
@@ -104,15 +106,17 @@ class ResourceManager(
         Raises:
             InvalidRequest: Another event loop has already initialized the manager.
         """
-        if self._sync is None:
-            if self._connection is not None:
+        wrapper = self._sync() if self._sync else None
+        if wrapper is None:
+            if self._sync is None and self._connection is not None:
                 raise InvalidRequest(
                     "sync",
                     "the manager is already bound to an event loop",
                     "create a separate SyncResourceManager",
                 )
-            self._sync = SyncResourceManager(self)
-        return self._sync
+            wrapper = SyncResourceManager(self)
+            self._sync = weakref.ref(wrapper)
+        return wrapper
 
 
 def _blocking(
@@ -313,9 +317,12 @@ class SyncResourceManager:
             raise InvalidRequest("on_notice", "is async, but the manager blocks", "use a plain def")
         if callable(on_notice):  # On the manager's loop, it would hold up lease renewals.
             options["on_notice"] = lambda allocation: asyncio.to_thread(
-                on_notice, SyncAllocation(self, allocation)
+                on_notice, _to_blocking(allocation)
             )
-        return self._allocate(self.asynchronous.acquire(resources, **options))
+        pending = self.asynchronous.acquire(resources, **options)
+        thread = self._thread_for(pending)
+        del self  # An error's traceback must not keep a dropped manager connected.
+        return _allocate(thread, pending)
 
     def requires(
         self,
@@ -329,7 +336,8 @@ class SyncResourceManager:
 
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:
         """Allocate resources. See `ResourceManager.allocate_resources`."""
-        return self._allocate(self.asynchronous.allocate_resources(request))
+        pending = self.asynchronous.allocate_resources(request)
+        return _allocate(self._thread_for(pending), pending)
 
     def allocate_many(
         self, requests: Sequence[ResourceRequest], *, largest_first: bool = False
@@ -339,12 +347,12 @@ class SyncResourceManager:
             allocations = self._run(
                 self.asynchronous.allocate_many(requests, largest_first=largest_first), discard_all
             )
-        return [SyncAllocation(self, allocation) for allocation in allocations]
+        return [_to_blocking(allocation) for allocation in allocations]
 
     def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:
         """List an agent's live allocations. See `ResourceManager.allocations_of`."""
         allocations = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
-        return [SyncAllocation(self, allocation) for allocation in allocations]
+        return [_to_blocking(allocation) for allocation in allocations]
 
     def rate_limiter(
         self,
@@ -408,18 +416,38 @@ class SyncResourceManager:
     ) -> None:
         self.close()
 
-    def _allocate(self, coroutine: Coroutine[Any, Any, Allocation]) -> SyncAllocation:
-        with blocking_request():
-            return SyncAllocation(self, self._run(coroutine, discard))
-
     def _run(
         self,
         coroutine: Coroutine[Any, Any, T],
         undo: Callable[[T], Coroutine[Any, Any, None]] | None = None,
     ) -> T:
+        return self._thread_for(coroutine).block_on(coroutine, undo)
+
+    def _thread_for(self, coroutine: Coroutine[Any, Any, object]) -> LoopThread:
+        """Return the manager's thread, or close the coroutine if connecting fails."""
         try:
-            connection = self.asynchronous._connect()
+            return self.asynchronous._connect().thread
         except BaseException:
             coroutine.close()
             raise
-        return connection.thread.block_on(coroutine, undo)
+
+
+def _allocate(thread: LoopThread, pending: Coroutine[Any, Any, Allocation]) -> SyncAllocation:
+    with blocking_request():
+        return _to_blocking(thread.block_on(pending, discard))
+
+
+def _to_blocking(allocation: Allocation) -> SyncAllocation:
+    thread = allocation._session.thread
+    assert thread is not None, "a blocking manager uses only its background session"
+    return SyncAllocation(_ThreadRunner(thread), allocation)
+
+
+class _ThreadRunner:
+    """Runs a handle's calls without its manager, which a released handle must not keep connected."""
+
+    def __init__(self, thread: LoopThread) -> None:
+        self._thread = thread
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._thread.block_on(coroutine)

@@ -60,7 +60,9 @@ class RateLimitMixin(ManagerBase):
         """
         identity = Identity(name, agent_id, agent_type, priority, workflow_id)
         if self._connection is None and not self._is_closed:
-            limiter = self._unbound_limiters.create(identity)
+            limiter = self._unbound_limiters.create(
+                identity, lambda: self._connect().background.limiters
+            )
         else:
             # Holds are renewed like leases, and share their connection.
             registry = self._connect().background.limiters

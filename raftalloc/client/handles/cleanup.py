@@ -28,6 +28,10 @@ class CleanupTasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._tasks
+
     async def run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Await a coroutine, which continues in the background if the caller is cancelled."""
         task = asyncio.create_task(coroutine)

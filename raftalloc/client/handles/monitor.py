@@ -73,6 +73,10 @@ class AllocationMonitor:
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiters)
+
     def add(self, tracker: AllocationTracker) -> None:
         """Follow a tracker. It calls this again whenever its state changes."""
         tracker.on_change = self.add

@@ -70,6 +70,24 @@ class Session:
         self._acquirer = Acquirer(client, self.rollbacks, urgent=urgent)
         self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()
+        self._handles: weakref.WeakKeyDictionary[Allocation, None] = weakref.WeakKeyDictionary()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a request, an unreleased handle or a limiter needs the client. Any thread may ask."""
+        # Work passes from each of these to a later one, so this order cannot miss any.
+        return bool(
+            self._pending
+            or self._has_unreleased_handle()
+            or self.monitor.has_waiters
+            or self.limiters.has_drivers
+            or not self.cleanups.is_idle
+            or self.rollbacks.running
+        )
+
+    def _has_unreleased_handle(self) -> bool:
+        handles = filter(None, (each() for each in self._handles.keyrefs()))
+        return not all(each._is_released for each in handles)
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine on the session's loop."""
@@ -98,6 +116,7 @@ class Session:
         allocation = Allocation(
             self, decision.allocations, refusal=decision.refusal, waited=decision.waited
         )
+        self._handles[allocation] = None
         allocation.keep()
         return allocation
 
@@ -193,6 +212,7 @@ class Session:
         allocations = [
             Allocation(self, [message]) async for message in self.client.allocator.list_all(request)
         ]
+        self._handles.update(dict.fromkeys(allocations))
         await asyncio.gather(*(each._read_cards() for each in allocations if each.devices))
         for allocation in allocations if keep_alive else ():
             allocation.keep()

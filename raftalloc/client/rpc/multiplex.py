@@ -112,6 +112,7 @@ class CallStream:
         in_use = contextlib.ExitStack()
         in_use.enter_context(channel)
         self.task.add_done_callback(lambda _: in_use.close())
+        self.task.add_done_callback(_drop_cancellation)
 
     def needs_replacing(self, *, at_once: bool = False) -> bool:
         """Return whether to open another stream. `at_once` skips the pause after a failure."""
@@ -213,6 +214,7 @@ class CallStream:
         stream = start(metadata=tuple(credentials))
         self.channel.calls.add(stream)
         writer = asyncio.create_task(self._write(stream), name="multiplex-writer")
+        writer.add_done_callback(_drop_cancellation)
         try:
             async for message in stream:
                 self._receive(message)
@@ -332,6 +334,13 @@ def _resolve(future: asyncio.Future[Result | None], result: UnaryResult) -> None
         future.set_exception(_rpc_error(code, result.message, tuple(trailers.items())))
     else:
         future.set_result((result.response, trailers))
+
+
+def _drop_cancellation(task: asyncio.Task[None]) -> None:
+    """Take a cancelled task's error. Its traceback refers to the call, which keeps the socket open."""
+    if task.cancelled():
+        with contextlib.suppress(asyncio.CancelledError):
+            task.result()
 
 
 def _expire(future: asyncio.Future[Result | None]) -> None:

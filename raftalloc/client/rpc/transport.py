@@ -401,7 +401,7 @@ class GrpcTransport:
         """Close the channels and abort calls in flight."""
         self._closed = True
         self._channel = None
-        tasks = [stream.task for stream in self._streams]
+        tasks = [stream.task for stream in self._streams if not stream.task.done()]
         self._streams = []
         for task in tasks:
             task.cancel()

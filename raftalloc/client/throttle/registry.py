@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftalloc.client.stubs.throttle import ThrottleService
 
 RECENT_MAX: Final = 1024
-"""The number of limiters that are kept even when idle and unreferenced, with their fallback."""
+"""The number of drivers that are kept even when idle and unreferenced, with their fallback."""
 
 
 class Identity(NamedTuple):
@@ -57,8 +57,7 @@ class UnboundLimiters:
     Each finds its driver when it is used, so a process that is forked before then can use it.
     """
 
-    def __init__(self, get_registry: Callable[[], LimiterRegistry]) -> None:
-        self._get_registry = get_registry
+    def __init__(self) -> None:
         self._limiters: weakref.WeakValueDictionary[Identity, RateLimiter] = (
             weakref.WeakValueDictionary()
         )
@@ -69,11 +68,11 @@ class UnboundLimiters:
         except TypeError:  # An argument is unhashable; validation will name it.
             return None
 
-    def create(self, identity: Identity) -> RateLimiter:
+    def create(
+        self, identity: Identity, get_registry: Callable[[], LimiterRegistry]
+    ) -> RateLimiter:
         name = identity.to_proto().name
-        limiter = RateLimiter(
-            None, lambda model: self._get_registry().find_driver(identity, model), name
-        )
+        limiter = RateLimiter(None, lambda model: get_registry().find_driver(identity, model), name)
         return self._limiters.setdefault(identity, limiter)
 
 
@@ -95,14 +94,23 @@ class LimiterRegistry:
         self._lock = threading.Lock()
         self._is_closed = False
         self._drivers: weakref.WeakValueDictionary[bytes, Driver] = weakref.WeakValueDictionary()
-        self._recent = functools.lru_cache(RECENT_MAX, typed=True)(self._build_limiter)
+        # A limiter refers to its manager, which the registry must not keep alive.
+        self._limiters: weakref.WeakValueDictionary[Identity, RateLimiter] = (
+            weakref.WeakValueDictionary()
+        )
+        self._recent = functools.lru_cache(RECENT_MAX, typed=True)(self._find_main_driver)
         self.find_driver = functools.lru_cache(RECENT_MAX)(self._find_driver)
 
     def limiter(self, identity: Identity) -> RateLimiter:
         try:
-            return self._recent(*identity)
+            driver = self._recent(*identity)
         except TypeError:  # An argument is unhashable; let validation name it.
-            return self._build_limiter(*identity)
+            driver = self._find_main_driver(*identity)
+        limiter = self._limiters.get(identity)
+        if limiter is None:
+            find_driver = functools.partial(self.find_driver, identity)
+            limiter = self._limiters[identity] = RateLimiter(driver, find_driver, identity.name)
+        return limiter
 
     def driver(self, caller: throttle_pb2.ThrottleCaller) -> Driver:
         if os.getpid() != self._pid:
@@ -128,6 +136,15 @@ class LimiterRegistry:
                 with driver.update() as state:
                     state.invalidate()
 
+    def forget_recent(self) -> None:
+        """Keep only the drivers that have a limiter, a permit or unfinished work."""
+        self._recent.cache_clear()
+        self.find_driver.cache_clear()
+
+    @property
+    def has_drivers(self) -> bool:
+        return bool(self._all_drivers())
+
     @property
     def has_unreported_bills(self) -> bool:
         return any(driver.state.meter.has_news for driver in self._all_drivers())
@@ -146,7 +163,5 @@ class LimiterRegistry:
     def _find_driver(self, identity: Identity, model: str) -> Driver:
         return self.driver(identity.to_proto(model))
 
-    def _build_limiter(self, *arguments: Any) -> RateLimiter:
-        identity = Identity(*arguments)
-        driver = self._find_driver(identity, "")
-        return RateLimiter(driver, functools.partial(self.find_driver, identity), identity.name)
+    def _find_main_driver(self, *arguments: Any) -> Driver:
+        return self._find_driver(Identity(*arguments), "")
