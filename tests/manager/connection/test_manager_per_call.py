@@ -1,0 +1,157 @@
+"""Real programs that create a manager for each call: descriptors, forks, credentials and exits."""
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+
+from raftalloc import SyncResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
+from tools.support.waiting import WAIT_TIMEOUT_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+PRELUDE = """
+import asyncio, atexit, gc, multiprocessing, os, sys, threading, time
+from raftalloc import *
+
+gc.disable()
+OPTIONS = {"config_path": sys.argv[1]}
+
+def blocking():
+    with SyncResourceManager(**OPTIONS).acquire(cpu=1, wait=True) as allocation:
+        return allocation.node_id
+
+async def acquire():
+    async with ResourceManager(**OPTIONS).acquire(cpu=1, wait=True):
+        pass
+
+async def read():
+    await ResourceManager(**OPTIONS).list_nodes()
+
+def in_cycle():
+    manager = SyncResourceManager(**OPTIONS)
+    manager.cycle = manager
+    manager.list_nodes()
+
+def descriptors():
+    return len(os.listdir("/dev/fd"))
+
+async def disconnected():
+    while any(each.name.startswith("raftalloc") for each in threading.enumerate()):
+        await asyncio.sleep(0.01)
+"""
+
+
+@pytest.fixture(scope="module")
+def replica(tmp_path_factory):
+    cluster = LocalCluster.create(tmp_path_factory.mktemp("replica"), replicas=1, any_ports=True)
+    cluster.start()
+    try:
+        with connect(cluster) as manager:
+            manager.register_node("box", {"cpu": 8})
+        yield cluster
+    finally:
+        asyncio.run(cluster.stop())
+
+
+def connect(cluster):
+    return SyncResourceManager(config_path=cluster.config.path, timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.fixture
+def run_program(replica, tmp_path):
+    def run_program(source):
+        path = tmp_path / "program.py"
+        path.write_text(PRELUDE + source)
+        command = [sys.executable, path, replica.config.path]
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False
+        )
+        assert result.returncode == 0, result.stderr
+        assert "Traceback" not in result.stderr
+        return result.stdout.strip()
+
+    return run_program
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "blocking()",
+        "await acquire()",
+        "await read()",
+        "await asyncio.to_thread(asyncio.run, acquire())",
+        "await asyncio.to_thread(asyncio.run, read())",
+    ],
+)
+def test_calls_leave_no_threads_or_descriptors(run_program, call):
+    growth = run_program(f"""
+async def descriptors_after(calls):
+    for _ in range(calls):
+        {call}
+    await disconnected()
+    return descriptors()
+
+async def main():
+    before = await descriptors_after(1)
+    print(await descriptors_after(20) - before)
+
+asyncio.run(main())
+""")
+    assert int(growth) < 10  # gRPC closes its last sockets in the background.
+
+
+def test_managers_in_cycles_are_collected_as_they_accumulate(run_program):
+    run_program("""
+from raftalloc.manager.lifetime import COLLECTION_STEP
+
+for _ in range(COLLECTION_STEP):
+    in_cycle()
+blocking()
+asyncio.run(disconnected())
+""")
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_pool_workers_can_acquire_afterwards(run_program, method):
+    node_id = run_program(f"""
+with SyncResourceManager(**OPTIONS).acquire(cpu=1) as kept:
+    pass
+asyncio.run(read())
+in_cycle()
+asyncio.run(acquire())
+
+if __name__ == "__main__":
+    with multiprocessing.get_context({method!r}).Pool(1) as pool:
+        print(pool.apply(blocking))
+""")
+    assert node_id == "box"
+
+
+def test_next_manager_uses_a_changed_token(run_program):
+    outcome = run_program("""
+blocking()
+os.environ["RAFTALLOC_TOKEN"] = "never-issued"
+try:
+    blocking()
+except Unauthenticated:
+    print("denied")
+""")
+    assert outcome == "denied"
+
+
+def test_grant_lasts_through_a_fork_until_the_exit(run_program, replica):
+    held_at_exit = run_program("""
+SyncResourceManager(**OPTIONS).acquire(cpu=1, agent_id="dropped")
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+observer = SyncResourceManager(**OPTIONS)
+observer.initialize()
+atexit.register(lambda: print(len(observer.allocations_of("dropped", keep_alive=False))))
+""")
+    assert held_at_exit == "1"
+    with connect(replica) as manager:
+        assert manager.allocations_of("dropped") == []
