@@ -59,6 +59,45 @@ def acquire_nested(manager):
         return held(manager)
 
 
+def held_in_block(manager, handle):
+    with handle:
+        return held(manager)
+
+
+async def held_in_async_block(manager, handle):
+    async with handle:
+        return held(manager)
+
+
+def acquire_reentered(manager):
+    with manager.acquire(**CORE) as handle:
+        during = held_in_block(manager, handle)
+    return during, held(manager)
+
+
+def acquire_shared_with_thread(manager):
+    with manager.acquire(**CORE) as handle, ThreadPoolExecutor() as pool:
+        during = pool.submit(held_in_block, manager, handle).result()
+    return during, held(manager)
+
+
+def acquire_reused(manager):
+    handle = manager.acquire(**CORE)
+    return [held_in_block(manager, handle) for _ in range(2)]
+
+
+async def acquire_reused_async(manager):
+    async with ResourceManager() as other:
+        handle = await other.acquire(**CORE)
+        return [await held_in_async_block(manager, handle) for _ in range(2)]
+
+
+async def acquire_reused_unawaited(manager):
+    async with ResourceManager() as other:
+        handle = other.acquire(**CORE)
+        return [await held_in_async_block(manager, handle) for _ in range(2)]
+
+
 async def acquire_async_block(manager):
     async with ResourceManager() as other:
         async with other.acquire(**CORE):
@@ -171,6 +210,19 @@ async def requires_tasks(manager):
     first = start(asyncio.sleep(0.1))
     _, order = await asyncio.gather(first, start(follow()))
     return order
+
+
+async def requires_task_arguments(manager):
+    @manager.requires(**CORE, wait=True)
+    def start(items):
+        return asyncio.create_task(asyncio.sleep(0, list(items)))
+
+    buffer, tasks = [], []
+    for number in range(3):
+        buffer.append(number)
+        tasks.append(start(buffer))
+        buffer.clear()
+    return await asyncio.gather(*tasks)
 
 
 def square_if_held(manager):

@@ -26,6 +26,11 @@ FORMS = {
     "acquire_handle": HELD_THEN_RELEASED,
     "acquire_request": HELD_THEN_RELEASED,
     "acquire_nested": "Rejected",
+    "acquire_reentered": HELD_THEN_RELEASED,
+    "acquire_shared_with_thread": HELD_THEN_RELEASED,
+    "acquire_reused": "InvalidRequest",
+    "acquire_reused_async": "InvalidRequest",
+    "acquire_reused_unawaited": "InvalidRequest",
     "acquire_async_block": HELD_THEN_RELEASED,
     "acquire_until_close": HELD_THEN_RELEASED,
     "acquire_cancel_on_loss": "AllocationLost",
@@ -40,6 +45,7 @@ FORMS = {
     "requires_file": 0,
     "requires_bare_futures": [True, True],
     "requires_tasks": "in turn",
+    "requires_task_arguments": [[0], [], []],
     "requires_cloudpickle": [4, 9],
     "requires_joblib": [0, 1, 4, 9],
 }
@@ -64,23 +70,18 @@ ALLOCATORS = {
     "used embedded data": "embedded",
 }
 
-_KEPT_HOLD = (
-    "a result that only its caller could end did not give way, which broke programs of 0.4.0"
-)
-_NOT_FOUND = "a manager without arguments did not look for the cluster of `up`"
 _TOOK_GRANT = "a second call took the grant of running work"
 _NOT_PICKLED = "a decorated function could not be pickled"
+_RAN_UNHELD = "a block that entered a released handle ran without a grant"
+_REUSED_HANDLES = {
+    "acquire_reused": ([1, 0], _RAN_UNHELD),
+    "acquire_reused_async": ([1, 0], _RAN_UNHELD),
+    "acquire_reused_unawaited": ("RuntimeError", "Python's own error gave no remedy"),
+}
 DIFFERENCES = {
-    "0.5.0": {
-        "requires_two_iterators": ("Rejected", _KEPT_HOLD),
-        "requires_bare_futures": ("Rejected", _KEPT_HOLD),
-        "requires_tasks": ("together", "the second task ran without a grant"),
-        "started here": ("embedded", _NOT_FOUND),
-        "started in a parent": ("embedded", _NOT_FOUND),
-        "started elsewhere": ("embedded", _NOT_FOUND),
-        "blank embedded data": ("embedded", _NOT_FOUND),
-    },
     "0.6.0": {
+        **_REUSED_HANDLES,
+        "requires_task_arguments": ([[0], [1], [2]], f"no call was deferred, since {_TOOK_GRANT}"),
         "requires_tasks": ("together", _TOOK_GRANT),
         "requires_long_future": ("together", _TOOK_GRANT),
         "requires_future_without_wait": ("together", _TOOK_GRANT),
@@ -89,6 +90,7 @@ DIFFERENCES = {
         "requires_dask": ("TokenizationError", _NOT_PICKLED),
         "blank embedded data": ("embedded", "any embedded data hid the cluster"),
     },
+    "0.7.0": _REUSED_HANDLES,
 }
 """By release and program, the result in that release and its reason."""
 
