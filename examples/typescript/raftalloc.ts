@@ -19,7 +19,7 @@ export interface Request {
   priority?: "LOW" | "MEDIUM" | "HIGH" | "CRITICAL";
   /** The longest wait in the queue, from 0 to `Infinity`. The default is 10 minutes. */
   waitMs?: number;
-  /** How long the resources outlast a dead process. The default is 30 seconds. */
+  /** How long the resources outlast a dead holder, or up to twice that for a waiter. The default is 30 seconds. */
   leaseMs?: number;
   /** Withdraws the request, or tells the work to stop. */
   signal?: AbortSignal;
