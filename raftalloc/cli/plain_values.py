@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from functools import partial
+from inspect import unwrap
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
@@ -29,7 +30,10 @@ _NUMBERS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,
 
 def add_shortcuts(command: Any) -> None:
     """Make a Click command try `_convert` before Typer's own conversion."""
-    declared = get_type_hints(command.callback, include_extras=True) if command.callback else {}
+    # In Python 3.14, the wrapper that Typer adds does not inherit assigned annotations.
+    declared = (
+        get_type_hints(unwrap(command.callback), include_extras=True) if command.callback else {}
+    )
     for parameter in command.params:
         annotation = declared[parameter.name]
         if get_origin(annotation) is Annotated:

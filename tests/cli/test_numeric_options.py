@@ -1,5 +1,6 @@
 """Every numeric option refuses a huge, negative or non-finite value with exit code 2."""
 
+from inspect import unwrap
 from typing import get_args, get_type_hints
 
 import pytest
@@ -20,7 +21,7 @@ def is_numeric(kind):
 
 def numeric_parameters():
     for command in (each for loaded in load_all().values() for each in walk(loaded)):
-        kinds = get_type_hints(command.callback) if command.params else {}
+        kinds = get_type_hints(unwrap(command.callback)) if command.params else {}
         for parameter in command.params:
             if is_numeric(kinds[parameter.name]):
                 yield typer.Context(command), parameter
