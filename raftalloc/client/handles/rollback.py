@@ -53,6 +53,7 @@ class Rollbacks:
         self._loop = asyncio.get_running_loop()
         self._resends = asyncio.Semaphore(_RESENDS_MAX)
         self._is_closed = False
+        self._tasks: set[asyncio.Task[Any]] = set()
         self.running: dict[Rollback, bool] = {}
         """For each rollback, whether a lease would end its grant anyway."""
 
@@ -88,6 +89,8 @@ class Rollbacks:
         self._is_closed = True
         for rollback in self.running.copy():
             rollback.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=CLEANUP_TIMEOUT_S)
 
     def _start(
         self,
@@ -107,10 +110,18 @@ class Rollbacks:
             rollback = Rollback()
             rollback.cancel()
         else:
-            rollback = asyncio.run_coroutine_threadsafe(_retry(attempt), self._loop)
+            rollback = asyncio.run_coroutine_threadsafe(self._run(attempt), self._loop)
         self.running[rollback] = has_lease
         rollback.add_done_callback(finish)
         return rollback
+
+    async def _run(self, attempt: Callable[[], Awaitable[None]]) -> None:
+        """Record the task for `close`, because a cancelled `Rollback` is done before its task is."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        await _retry(attempt)
 
     async def _learn_outcome(self, receipt: Receipt, method: str, response_type: type[Any]) -> None:
         """Repeat a write whose outcome is unknown. A read could miss one that is still in transit."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 from raftalloc.runtime.memory import drop_tracebacks
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+    from collections.abc import AsyncGenerator, Callable, Coroutine
     from typing import Any
 
 Request = TypeVar("Request")
@@ -46,7 +46,7 @@ class InFlightWindow:
 
 
 async def map_ordered(
-    requests: AsyncIterator[Request],
+    requests: AsyncGenerator[Request, None],
     handle: Callable[[Request], Coroutine[Any, Any, Response]],
     window: InFlightWindow,
     count_rows: Callable[[Request], int] = lambda _: 1,
@@ -54,7 +54,7 @@ async def map_ordered(
     """Run `handle` on requests concurrently and yield the responses in order.
 
     Handlers start in request order, and reading pauses while the window is full. An exception is
-    raised in place of its response and cancels the remaining handlers.
+    raised in place of its response and cancels the remaining handlers. `requests` is closed at the end.
     """
     in_flight: asyncio.Queue[tuple[asyncio.Task[Response], int] | None] = asyncio.Queue()
 
@@ -83,6 +83,7 @@ async def map_ordered(
             rest = in_flight.get_nowait()
             if rest is not None:
                 await _cancel(rest[0])
+        await requests.aclose()
 
 
 async def _cancel(task: asyncio.Task[Any]) -> None:

@@ -55,6 +55,7 @@ async def probing(directory, size=3, *, old_followers=0):
         )
         for task in tasks:
             assert task.cancel(), "a probe has failed"
+        await asyncio.wait(tasks)
 
 
 @pytest.mark.parametrize(("size", "old_followers"), [(3, 0), (5, 0), (5, 1)])
