@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import _thread
 import ctypes
 import gc
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -27,6 +28,8 @@ _YOUNG_THRESHOLDS: Final = 20_000, 0
 The middle generation is collected every other time, because its pause grows with the interval.
 """
 _NEVER: Final = 2**31 - 1
+_IS_GC_INCREMENTAL: Final = (3, 14) <= sys.version_info < (3, 14, 5)
+"""These versions of Python never start a full collection, whatever the thresholds."""
 
 
 def keep_freed_memory() -> bool:
@@ -108,10 +111,18 @@ def pace_garbage_collection(growth_max: int = 2) -> Callable[[], float]:
                 surviving_blocks = blocks
             is_allowed = blocks >= growth_max * surviving_blocks
             gc.set_threshold(*_YOUNG_THRESHOLDS, 0 if is_allowed else _NEVER)
+            if is_allowed and _IS_GC_INCREMENTAL:
+                _collect_soon()
 
     gc.set_threshold(*_YOUNG_THRESHOLDS, _NEVER)
     gc.callbacks.append(on_collection)
     return lambda: blocks / max(surviving_blocks, 1)
+
+
+def _collect_soon() -> None:
+    """Start a full collection from a collector's callback, which may neither collect nor take a lock."""
+    with suppress(RuntimeError):  # The interpreter is exiting.
+        _thread.start_new_thread(gc.collect, ())
 
 
 @contextmanager
@@ -160,7 +171,7 @@ def _clean_mappings(library: str) -> Iterator[tuple[int, int]]:
         return  # Not Linux.
     addresses = ""
     for line in mappings.splitlines():
-        first, *rest = line.split()
+        first, *rest = line.split(maxsplit=5)  # The last field is a path, which may have spaces.
         if not first.endswith(":"):
             matches = len(rest) > 4 and library in rest[4].rpartition("/")[2] and "w" not in rest[0]
             addresses = first if matches else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import mmap
 import subprocess
 import sys
 import weakref
@@ -38,6 +39,14 @@ def test_evicted_library_frees_memory_and_still_works():
     evicted, before, after = map(float, done.stdout.split())
     assert evicted > 0
     assert after < before / 2, done.stdout
+
+
+def test_library_is_found_under_a_path_with_spaces(tmp_path):
+    path = tmp_path / "my project" / "libexample.so"
+    path.parent.mkdir()
+    path.write_bytes(bytes(mmap.PAGESIZE))
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ):
+        assert evict_library_pages("libexample") == mmap.PAGESIZE
 
 
 def test_missing_library_and_process_have_no_pages():
