@@ -9,6 +9,7 @@ import itertools
 import os
 import re
 import shutil
+import socket
 import subprocess
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -16,8 +17,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
+from raftalloc.config import discovery
 from raftalloc.runtime.memory import gc_paused
 from tests.cost_report import CostReport
+from tests.isolation import WANTS_NO_COLOR, isolate_environment
 from tests.marks import ALL_VARIABLE, LONG_VARIABLE, WITHOUT_NUMBA, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
 from tools.support.forking.launcher import forked_children
@@ -81,13 +84,7 @@ _FRESH_INTERPRETER_PATHS = (
 )
 """The tests of start-up, installation and upgrades, and those that read a child's command line in /proc."""
 
-# Observer errors are fatal in tests. Daemons that tests start inherit the variable.
-os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
-# Otherwise every child process that imports NumPy starts a pool of spinning threads.
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-# Tests must not send spans to the developer's own collector.
-for _name in [name for name in os.environ if name.startswith("OTEL_")]:
-    del os.environ[_name]
+isolate_environment()
 
 # Deadlines are unreliable on shared machines. CI uses fixed examples, so that failures reproduce.
 _SHARED = {"deadline": None, "print_blob": True, "suppress_health_check": [HealthCheck.too_slow]}
@@ -104,6 +101,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if WANTS_NO_COLOR and config.option.color == "auto":
+        config.option.color = "no"
     if rows := config.getoption("--costs"):
         config.pluginmanager.register(CostReport(rows))
     if config.getoption("--long"):
@@ -172,6 +171,24 @@ def _config_homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CONFIG_HOME", next(homes))
         yield homes
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide a cluster or embedded data that the user has in or above the source tree."""
+    with contextlib.chdir(tmp_path_factory.mktemp("working-directory")):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _closed_default_ports() -> Iterator[None]:
+    """Send a command that finds no cluster to a closed port, because the default ones may be the user's."""
+    with socket.socket() as closed, pytest.MonkeyPatch.context() as patch:
+        closed.bind((local_cluster.HOST, 0))
+        host, port = closed.getsockname()
+        unreachable = discovery.FoundCluster((f"{host}:{port}",), discovery.Source("default"))
+        patch.setattr(discovery, "DEFAULT_CLUSTER", unreachable)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.isolation import user_proxies
+
 ROOT = Path(__file__).resolve().parents[2]
 SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 PROTOC_SECONDS_MAX = 120
@@ -35,7 +37,11 @@ def test_regenerating_changes_nothing(tmp_path, monkeypatch):
         cwd=ROOT,
         check=True,
         timeout=PROTOC_SECONDS_MAX,
-        env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"},
+        env={
+            **os.environ,
+            **user_proxies(),
+            "PATH": f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}",
+        },
     )
     wanted = generated(tmp_path / "raftalloc" / "api" / "v1")
     found = generated(ROOT / "raftalloc" / "api" / "v1")

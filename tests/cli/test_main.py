@@ -15,7 +15,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2, usage_pb2
 from raftalloc.cli import connection, output
 from raftalloc.cli.connection import find_cluster
 from raftalloc.cli.output import EXIT_MEANINGS, Exit
-from raftalloc.config.discovery import DEFAULT_ENDPOINTS
+from raftalloc.config.discovery import DEFAULT_CLUSTER, DEFAULT_ENDPOINTS
 
 
 def test_every_exit_code_has_a_meaning():
@@ -131,6 +131,7 @@ def test_names_are_not_parsed_as_markup(fake_cluster, raftalloc):
 
 def test_endpoints_come_from_the_option_or_the_defaults(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("raftalloc.config.discovery.DEFAULT_CLUSTER", DEFAULT_CLUSTER)
     assert find_cluster(None, ["a:1,b:2", "c:3"]).endpoints == ("a:1", "b:2", "c:3")
     assert find_cluster(None, None).endpoints == DEFAULT_ENDPOINTS
 
