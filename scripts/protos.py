@@ -4,6 +4,9 @@ Generated code runs on newer grpcio and protobuf, but not on older ones, so the 
 for protobuf 5, the oldest that the client supports. Its package requires that version too, although
 protoc does not use it. It is therefore installed on first use, without dependencies, in a directory
 of its own.
+
+That generator has no build for Python 3.14. A later one writes the same code except for its version
+checks, which are set back. CI regenerates the code with the older one, and so would notice a difference.
 """
 
 from __future__ import annotations
@@ -16,7 +19,12 @@ from pathlib import Path
 
 from scripts import stubs
 
-GRPCIO_TOOLS = "1.71.2"
+GRPCIO_TOOLS = "1.71.2" if sys.version_info < (3, 14) else "1.75.1"
+OLDEST_VERSION_CHECKS = {
+    "GRPC_GENERATED_VERSION = '1.75.1'": "GRPC_GENERATED_VERSION = '1.71.2'",
+    "Protobuf Python Version: 6.31.1": "Protobuf Python Version: 5.29.0",
+    "Domain.PUBLIC,\n    6,\n    31,\n    1,": "Domain.PUBLIC,\n    5,\n    29,\n    0,",
+}
 ROOT = Path(__file__).resolve().parent.parent
 PROTO_PATH = ROOT / "protos"
 
@@ -29,6 +37,15 @@ def install_generator() -> Path:
         package = f"grpcio-tools=={GRPCIO_TOOLS}"
         subprocess.run([*pip, "install", "--no-deps", "--target", target, package], check=True)
     return target
+
+
+def restore_version_checks(out: Path) -> None:
+    """Make the generated modules accept the oldest supported grpcio and protobuf."""
+    for path in (out / "raftalloc/api/v1").glob("*_pb2*.py"):
+        source = path.read_text(encoding="utf-8")
+        for newer, oldest in OLDEST_VERSION_CHECKS.items():
+            source = source.replace(newer, oldest)
+        path.write_text(source, encoding="utf-8")
 
 
 def generate(out: Path) -> int:
@@ -51,6 +68,7 @@ def generate(out: Path) -> int:
     with tempfile.NamedTemporaryFile() as descriptors:
         code: int = protoc.main([*arguments, f"--descriptor_set_out={descriptors.name}", *protos])
         if code == 0:
+            restore_version_checks(out)
             target = out / "raftalloc/client/stubs/generated.py"
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_text(stubs.render(descriptors.read()), encoding="utf-8")

@@ -17,6 +17,8 @@ F_FULLFSYNC = 51
 def macos(monkeypatch):
     for name in ("posix_fallocate", "fdatasync", "sched_getaffinity"):
         monkeypatch.delattr(os, name, raising=False)
+    # Python 3.13 chooses this function's implementation when it imports `os`.
+    monkeypatch.setattr(os, "process_cpu_count", os.cpu_count, raising=False)
     monkeypatch.delattr(socket, "TCP_USER_TIMEOUT", raising=False)
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
 
