@@ -26,7 +26,8 @@ def anchored_view(client: Client, anchor: object) -> Client:
     view = copy.copy(client)
     for name, service in vars(client).items():
         if isinstance(service, Service):
-            service_view = object.__new__(_view_type(type(service)))
+            service_type: type = type(service)
+            service_view = object.__new__(_view_type(service_type))
             service_view.__dict__ = service.__dict__
             service_view._anchor = anchor
             setattr(view, name, service_view)
