@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.support.releases import RELEASES
+from tools.support.releases import RELEASES, shared_source, unavailable_reason
 
 ALL_VARIABLE = "RAFTALLOC_ALL_TESTS"
 LONG_VARIABLE = "RAFTALLOC_LONG_TESTS"
@@ -28,6 +28,13 @@ def upgrade_sources():
     """Return the releases to run beside the working tree: the newest, or under `--long` all."""
     *_, newest = RELEASES
     return campaign(short=[newest], long=list(RELEASES))
+
+
+def release_source(version):
+    """Return a release's package for PYTHONPATH. If it cannot run here, skip the test, or in CI fail it."""
+    if reason := unavailable_reason(version):
+        skip_or_fail(reason)
+    return shared_source(version)
 
 
 def slow_after_first(values):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.support import COMMAND
-from tests.marks import skip_or_fail
+from tests.marks import release_source
 from tools.support import releases
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -43,7 +43,7 @@ class Site:
         self.network = network
         self.directory = directory
         self.certificates = directory / "certs"
-        self.release = releases.shared_source(RELEASE)
+        self.release = release_source(RELEASE)
         self.blackhole("add", "app", REPLICAS)
         config = directory / "cluster.toml"
         config.write_text(
@@ -121,8 +121,6 @@ class Site:
 
 @pytest.fixture
 def site(namespaces, program, tmp_path):
-    if not releases.has_commit(releases.RELEASES[RELEASE]):
-        skip_or_fail(f"the repository does not contain release {RELEASE}; fetch its full history")
     with Network(*REPLICAS, "balancer", "app") as network:
         yield Site(network, tmp_path, program("haproxy"))
 

@@ -21,7 +21,7 @@ from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from tests.cluster.support import register_fleet, run_workload, wait_for_grants
 from tests.manager.fleet import until_pending
-from tests.marks import campaign, skip_or_fail, upgrade_sources
+from tests.marks import campaign, release_source, upgrade_sources
 from tools.support import releases
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -34,9 +34,7 @@ RAISE_RULES = admin_pb2.RaiseRulesRequest(version=RULES_VERSION)
 @pytest.fixture
 def start_release(release, tmp_path, monkeypatch):
     """Return a function that starts replicas on the released code."""
-    if not releases.has_commit(releases.RELEASES[release]):
-        skip_or_fail(f"the repository does not contain release {release}; fetch its full history")
-    source = releases.shared_source(release)
+    source = release_source(release)
     monkeypatch.chdir(tmp_path)  # `python -m` searches the working directory first.
 
     def start(cluster, *replica_ids):
@@ -109,7 +107,7 @@ def test_grants_and_ends_arrive_beside_a_release(release, side, start_release, t
         async with LocalCluster.create(tmp_path / "cluster", replicas=1, any_ports=True) as cluster:
             (start_release if side == "server" else LocalCluster.start)(cluster)
             await cluster.wait_leader()
-            source = releases.shared_source(release) if side == "client" else releases.ROOT
+            source = release_source(release) if side == "client" else releases.ROOT
             result = await asyncio.to_thread(
                 subprocess.check_output,
                 [sys.executable, "-c", AGENT, cluster.config.path],

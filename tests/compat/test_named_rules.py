@@ -14,11 +14,16 @@ from tests.core.support.commands import allocate, quota
 from tests.core.support.harness import Harness
 from tools.support.releases import RULES_VERSIONS
 
-RELEASED_RULES = {
-    int(version): names
-    for version, names in surface.load(f"{surface.LATER_RELEASES[-1]}/surface")["rules"].items()
-}
-"""The names of the rules that are on in each released version."""
+
+def recorded_rules(release):
+    """Return the names of the rules that the release has on, by rules version."""
+    recorded = surface.load(f"{release}/surface")["rules"]
+    return {int(version): names for version, names in recorded.items()}
+
+
+RELEASED_RULES = recorded_rules(surface.LATER_RELEASES[-1])
+UNSPLIT_RULES = recorded_rules("0.6.0")
+"""The logs of versions 1 to 6 have these names, from before `SPLIT_RULES`."""
 SPLIT_RULES = {
     "minimal_victims": ("minimal_victims", "single_notices"),
     "planned_quota": ("planned_quota", "forecast_topology", "distant_starts"),
@@ -72,8 +77,6 @@ SPLIT_RULES = {
     "queued_calls": ("budget_queue", "observed_pace"),
 }
 """The present names of the released rules that guarded several behaviours."""
-UNNAMED_RULES = {"generated_agent_ids": 6}
-"""The first version of each rule that was released as a comparison of version numbers."""
 LOGS_BY_RULE = json.loads((Path(__file__).parent / "golden/decisions/by_rule.json").read_bytes())
 """The logs for versions 1 and 2, which cover the rules up to version 3."""
 WITHOUT_LOG = {
@@ -92,18 +95,22 @@ WITHOUT_LOG = {
     ("lenient_matching", 4),
     ("lenient_matching", 5),
     ("lenient_matching", 6),
+    ("lenient_matching", 7),
     # The leader applies this rule to a bill before it writes the log.
     ("costed_calls", 4),
     ("costed_calls", 5),
     ("costed_calls", 6),
+    ("costed_calls", 7),
     # Only a log that fills the session table shows this rule.
     ("session_eviction", 4),
     ("session_eviction", 5),
     ("session_eviction", 6),
+    ("session_eviction", 7),
     # No recorded log shows this rule. Directed tests cover it under versions 3 and 4.
     ("searches_first", 4),
     ("searches_first", 5),
     ("searches_first", 6),
+    ("searches_first", 7),
     # Version 3 has logs for these, but none of version 4 depends on them.
     ("short_settle", 4),
     ("booked_agent_limits", 4),
@@ -123,17 +130,30 @@ WITHOUT_LOG = {
     ("pending_tenants", 6),
     ("operator_headroom", 6),
     ("model_rates", 6),
+    # Likewise for version 7.
+    ("short_settle", 7),
+    ("booked_agent_limits", 7),
+    ("bursts_beside_reservations", 7),
+    ("node_id_matching", 7),
+    ("model_rates", 7),
+    # These first have a name of their own in version 7, and none of its logs depends on them.
+    ("distant_starts", 7),
+    ("later_occurrences", 7),
+    ("node_owners", 7),
+    ("generated_agent_ids", 7),
+    ("nested_sole_users", 7),
+    ("nominal_above_default", 7),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [
     (rule, version)
     for version in RULES_VERSIONS.values()
-    for rule in RELEASED_RULES[max(version, 3)]
+    for rule in (RELEASED_RULES | UNSPLIT_RULES)[max(version, 3)]
 ]
 
 
-def present_names(rule):
-    return SPLIT_RULES.get(rule, (rule,))
+def present_names(rule, version):
+    return SPLIT_RULES.get(rule, (rule,)) if version in UNSPLIT_RULES else (rule,)
 
 
 @pytest.mark.heavy
@@ -142,7 +162,7 @@ def test_flipping_a_rule_changes_a_recorded_log(rule, version, monkeypatch):
     log = LOGS_BY_RULE[rule][str(version)] if version < 3 else f"rules{version}/named/{rule}"
     rules = RULES[version]
     assert first_difference(log) is None
-    flipped = {name: not getattr(rules, name) for name in present_names(rule)}
+    flipped = {name: not getattr(rules, name) for name in present_names(rule, version)}
     monkeypatch.setitem(RULES, version, replace(rules, **flipped))
     assert first_difference(log) is not None
 
@@ -150,9 +170,7 @@ def test_flipping_a_rule_changes_a_recorded_log(rule, version, monkeypatch):
 @pytest.mark.parametrize("version", RELEASED_RULES)
 def test_released_version_has_exactly_its_released_rules(version):
     enabled = {name for name, is_on in asdict(RULES[version]).items() if is_on}
-    named = {name for rule in RELEASED_RULES[version] for name in present_names(rule)}
-    unnamed = {name for name, since in UNNAMED_RULES.items() if since <= version}
-    assert enabled == named | unnamed
+    assert enabled == set(RELEASED_RULES[version])
 
 
 def test_newest_version_has_every_rule():

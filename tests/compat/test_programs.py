@@ -14,7 +14,7 @@ import pytest
 
 from raftalloc import SyncResourceManager, __version__
 from raftalloc.config import load_config
-from tests.marks import WITHOUT_NUMBA, heavy_after_first, skip_or_fail
+from tests.marks import WITHOUT_NUMBA, heavy_after_first, release_source
 from tools.support import releases
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -133,9 +133,7 @@ class User:
 def owner(request, tmp_path_factory):
     """A user who has started a cluster in the current directory."""
     version = request.param
-    if version != WORKING_TREE and not releases.has_commit(releases.RELEASES[version]):
-        skip_or_fail(f"the repository lacks release {version}")
-    source = releases.ROOT if version == WORKING_TREE else releases.shared_source(version)
+    source = releases.ROOT if version == WORKING_TREE else release_source(version)
     user = User(
         version, source, tmp_path_factory.mktemp("home"), tmp_path_factory.mktemp("project")
     )

@@ -68,7 +68,9 @@ def test_every_added_field_is_listed(version):
 @pytest.mark.parametrize(("source", "version"), RECORDS.items())
 def test_released_commands_need_no_newer_rules(source, version):
     entry = decode_entry(b64decode(surface.load(source)["commands"]))
-    assert max(required_rules(each.command) for each in entry.envelopes) == version
+    # A version that adds no command or field, such as 7, is required by none.
+    last_change = min(each for each in SCHEMAS if SCHEMAS[each] == SCHEMAS[version])
+    assert max(required_rules(each.command) for each in entry.envelopes) == last_change
 
 
 def test_nested_field_raises_the_required_version():

@@ -20,9 +20,8 @@ from raftalloc.raft.transport import tcp
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.server.transport import leader_probe
-from tests.marks import upgrade_sources
+from tests.marks import release_source, upgrade_sources
 from tests.security.renewal_cluster import Cluster
-from tools.support import releases
 from tools.support.certificates import Authority, now_s
 from tools.support.waiting import until
 
@@ -271,10 +270,7 @@ def test_token_client_reloads_its_ca(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("version", upgrade_sources())
 def test_released_client_survives_expiry(on_cluster, version):
-    commit = releases.RELEASES[version]
-    if not releases.has_commit(commit):
-        pytest.skip(f"the repository does not contain commit {commit}")
-    source = releases.shared_source(version)
+    source = release_source(version)
 
     async def scenario(cluster):
         pipe = asyncio.subprocess.PIPE

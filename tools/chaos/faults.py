@@ -385,8 +385,7 @@ def _fill(path: Path) -> None:
 
 
 def _release_missing() -> str:
-    missing = [commit for commit in releases.RELEASES.values() if not releases.has_commit(commit)]
-    return f"the repository does not contain the released commit {missing[0]}" if missing else ""
+    return next(filter(None, map(releases.unavailable_reason, releases.RELEASES)), "")
 
 
 @dataclass(frozen=True, slots=True)

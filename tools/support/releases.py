@@ -2,7 +2,9 @@
 
 import contextlib
 import io
+import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -15,16 +17,36 @@ RELEASES = {
     "0.4.0": "edde2313",
     "0.5.0": "3016cb5d",
     "0.6.0": "ee12ab12",
+    "0.7.0": "618da405",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
-RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
+RULES_VERSIONS = {
+    "0.1.0": 1,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+}
 """The newest rules version of each release."""
 
 
 def has_commit(commit: str) -> bool:
     """Return whether this is a Git repository that contains the commit."""
+    if shutil.which("git") is None:
+        return False
     command = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def unavailable_reason(version: str) -> str:
+    """Return why the release cannot run here, or "" if it can."""
+    if sys.version_info >= (3, 14) and tuple(map(int, version.split("."))) < (0, 8):
+        return f"release {version} does not run on Python 3.14; use 3.11 to 3.13"
+    if not has_commit(RELEASES[version]):
+        return f"the repository does not contain release {version}; fetch its full history"
+    return ""
 
 
 def extract(version: str, directory: Path, *, path: str = "raftalloc") -> Path:

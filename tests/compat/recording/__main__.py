@@ -52,8 +52,8 @@ def main() -> None:
         help="a release listed in tools/support/releases.py",
     )
     version = parser.parse_args().version
-    if not releases.has_commit(releases.RELEASES[version]):
-        sys.exit(f"the repository does not contain release {version}; fetch its full history")
+    if reason := releases.unavailable_reason(version):
+        sys.exit(reason)
     with tempfile.TemporaryDirectory() as directory:
         source = releases.extract(version, Path(directory), path=".")
         shutil.copytree(RECORDERS, source / "tests/compat/recording", dirs_exist_ok=True)

@@ -23,8 +23,7 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.site import LIVE, Site, admin_environment, cli
-from tests.marks import skip_or_fail, upgrade_sources
-from tools.support import releases
+from tests.marks import release_source, upgrade_sources
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 
@@ -48,9 +47,7 @@ def is_pinned(site, name):
 
 def use_release(version, monkeypatch):
     """Make child processes run a release's code, until `monkeypatch` is undone."""
-    if not releases.has_commit(releases.RELEASES[version]):
-        skip_or_fail("the release is not in this clone's history")
-    released = releases.shared_source(version)
+    released = release_source(version)
     monkeypatch.setenv("PYTHONPATH", str(released))
     monkeypatch.chdir(released)
 

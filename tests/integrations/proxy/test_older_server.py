@@ -4,8 +4,7 @@ import pytest
 
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.integrations.proxy.support import TOKENS, balance, thousand_tokens
-from tests.marks import skip_or_fail
-from tools.support import releases
+from tests.marks import release_source
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
@@ -14,12 +13,10 @@ RELEASE = "0.6.0"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, on_loop):
-    if not releases.has_commit(releases.RELEASES[RELEASE]):
-        skip_or_fail(f"the repository does not contain release {RELEASE}")
     directory = tmp_path_factory.mktemp("cluster")
     cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(releases.shared_source(RELEASE)))
+        patch.setenv("PYTHONPATH", str(release_source(RELEASE)))
         patch.chdir(directory)  # `python -m` searches the working directory first.
         cluster.start()
     try:

@@ -17,8 +17,7 @@ from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
-from tests.marks import skip_or_fail
-from tools.support import releases
+from tests.marks import release_source
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -40,9 +39,7 @@ def connection(version, tmp_path_factory):
     cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
     with pytest.MonkeyPatch.context() as patch:
         if version != "current":
-            if not releases.has_commit(releases.RELEASES[version]):
-                skip_or_fail(f"the repository does not contain release {version}")
-            patch.setenv("PYTHONPATH", str(releases.shared_source(version)))
+            patch.setenv("PYTHONPATH", str(release_source(version)))
             patch.chdir(directory)  # `python -m` searches the working directory first.
         cluster.start()
     arguments = {"endpoints": cluster.endpoints, "tls": cluster.tls}

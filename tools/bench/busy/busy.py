@@ -85,10 +85,10 @@ _BASELINE_PREFIX: Final = "baseline_"
 
 def measure(context: Context) -> None:
     baseline = None
-    if not context.quick and releases.has_commit(releases.RELEASES[BASELINE]):
+    if not context.quick and not releases.unavailable_reason(BASELINE):
         baseline = trees.release_tree(BASELINE, context.directory.parent)
     elif not context.quick:
-        context.log(f"release {BASELINE} is skipped: this checkout lacks its commit")
+        context.log(f"the comparison is skipped: {releases.unavailable_reason(BASELINE)}")
     cases = [case for case in CASES if case in context.cases or not context.cases]
     try:
         for run in range(context.runs):

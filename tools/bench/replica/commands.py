@@ -41,7 +41,7 @@ async def measure(context: Context) -> None:
     """Run each case beside a local cluster, interleaved."""
     directory = context.directory / NAME
     cases = {case: (arguments, releases.ROOT) for case, arguments in _CASES.items()}
-    if releases.has_commit(releases.RELEASES[_RELEASE]):
+    if not releases.unavailable_reason(_RELEASE):
         cases[_RELEASED_SCRIPT] = _CASES["script"], releases.shared_source(_RELEASE)
     async with harness.started((directory / "local").resolve(), nodes=1, kind=LocalCluster):
         for run in range(1 + context.runs):

@@ -33,7 +33,7 @@ SECONDS: Final = 60.0
 def measure(context: Context) -> None:
     """Measure each case once per run."""
     trees = {"cold": releases.ROOT, "cached": releases.ROOT}
-    if not context.quick and releases.has_commit(releases.RELEASES[BASELINE]):
+    if not context.quick and not releases.unavailable_reason(BASELINE):
         trees["release"] = releases.extract(BASELINE, context.directory / "release")
         (trees["release"] / "numba.py").unlink()  # This stub would prevent the compilation.
         subprocess.run([sys.executable, "-m", "compileall", "-q", trees["release"]], check=True)

@@ -15,8 +15,7 @@ import pytest
 from raftalloc import SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
-from tests.marks import skip_or_fail
-from tools.support import releases
+from tests.marks import release_source
 from tools.support.forking.programs import RAFTALLOC
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -79,13 +78,11 @@ def test_restart_replaces_every_replica_and_the_leader_last(raftalloc):
 
 @pytest.mark.heavy
 def test_detached_cluster_of_0_6_0_is_upgraded_by_one_command(raftalloc):
-    if not releases.has_commit(releases.RELEASES["0.6.0"]):
-        skip_or_fail("the repository does not contain release 0.6.0; fetch its full history")
 
     def versions():
         return re.findall(r'"version": "(.*?)"', raftalloc("status", "--json").stdout)
 
-    source = releases.shared_source("0.6.0")
+    source = release_source("0.6.0")
     released = ("env", f"PYTHONPATH={source}", executable, "-m", "raftalloc.cli.main")
     subprocess.run([*released, *UP], check=True)
     assert versions() == ["0.6.0"] * 3
