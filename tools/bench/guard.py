@@ -5,7 +5,8 @@ deterministic. It omits libraries and compiled code, so `ratios` compares each p
 a reference workload in the same run, taking the best of several tries. Both are checked against
 `baselines.json`; absolute times never are.
 
-After a change that justifies its cost, update the baselines with `python -m tools.bench.guard`.
+After a change that justifies its cost, update the baselines with `python -m tools.bench.guard`,
+on each supported version of Python.
 """
 
 from __future__ import annotations
@@ -58,10 +59,12 @@ def instructions(work: Work) -> float:
     def call(frame: FrameType, _event: str, _argument: Any) -> Any:
         if not frame.f_code.co_filename.startswith(_PACKAGE):
             return None
+        frame.f_trace = each  # Python 3.13 enables opcode events only if this is already set.
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return each
 
     before = sys.gettrace()
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 looks for this in `settrace`.
     sys.settrace(call)
     try:
         operations = work()
@@ -104,9 +107,22 @@ def cpu_ratios() -> dict[str, float]:
     return {name: round(elapsed / unit * 1e6, 1) for name, elapsed in result.items()}
 
 
+def baselines() -> dict[str, dict[str, float]]:
+    """Return the recorded CPU ratios, and the instruction counts for this version of Python."""
+    recorded = json.loads(BASELINES.read_text(encoding="utf-8"))
+    return {"instructions": recorded["instructions"][VERSION], "ratios": recorded["ratios"]}
+
+
+def record_baselines() -> None:
+    recorded = json.loads(BASELINES.read_text(encoding="utf-8"))
+    recorded["instructions"][VERSION] = instruction_counts()
+    recorded["ratios"] = cpu_ratios()
+    BASELINES.write_text(json.dumps(recorded, indent=2) + "\n", encoding="utf-8")
+
+
 def exceeded(kind: str, result: Mapping[str, float], factor: float) -> list[str]:
     """Describe each figure that exceeds the allowed multiple of its baseline."""
-    recorded = json.loads(BASELINES.read_text(encoding="utf-8"))[kind]
+    recorded = baselines()[kind]
     return [
         f"{name}: {value:g} against a baseline of {recorded[name]:g}"
         for name, value in result.items()
@@ -139,7 +155,7 @@ async def measure(context: Context) -> None:
 
 def relate(figures: Figures) -> None:
     """Compare with the baselines."""
-    recorded = json.loads(BASELINES.read_text(encoding="utf-8"))
+    recorded = baselines()
     for kind, label in (("ratios", "relative CPU"), ("instructions", "instructions")):
         for name, value in recorded[kind].items():
             result = figures.median(NAME, f"{name}, {label}")
@@ -151,5 +167,4 @@ BENCH: Final = Bench(NAME, "the hot paths against their recorded baselines", mea
 
 
 if __name__ == "__main__":
-    baselines = {"python": VERSION, "instructions": instruction_counts(), "ratios": cpu_ratios()}
-    BASELINES.write_text(json.dumps(baselines, indent=2) + "\n", encoding="utf-8")
+    record_baselines()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from functools import partial
 
 import pytest
@@ -15,9 +14,7 @@ pytest.importorskip("numba")
 
 @pytest.mark.slow
 def test_hot_paths_have_not_grown():
-    baselines = json.loads(guard.BASELINES.read_text(encoding="utf-8"))
-    if baselines["python"] != guard.VERSION:
-        pytest.skip(f"the baselines are for Python {baselines['python']}")
+    baselines = guard.baselines()
     result = guard.instruction_counts()
     assert result.keys() == baselines["instructions"].keys() == baselines["ratios"].keys()
     grown = guard.exceeded("instructions", result, guard.INSTRUCTIONS_FACTOR)
@@ -37,7 +34,7 @@ def test_instruction_count_is_repeatable_and_covers_only_the_package():
 
 
 def test_regression_report_names_path_and_baseline():
-    baselines = json.loads(guard.BASELINES.read_text(encoding="utf-8"))["instructions"]
+    baselines = guard.baselines()["instructions"]
     name, value = next(iter(baselines.items()))
     assert guard.exceeded("instructions", {name: value * 1.1}, 1.2) == []
     (problem,) = guard.exceeded("instructions", {name: value * 1.5}, 1.2)
