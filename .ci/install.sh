@@ -21,6 +21,11 @@ from_conda() {
     timeout 600 micromamba create -q -y -p "$scratch/$1" -c conda-forge "${@:2}"
 }
 
+# install_python VERSION: install it in $scratch/pythonVERSION. One on PATH might be private to root.
+install_python() {
+    [ -d "$scratch/python$1" ] || from_conda "python$1" "python=$1"
+}
+
 install_actionlint() {
     have actionlint || from_conda actionlint actionlint=1.7
 }

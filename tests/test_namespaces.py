@@ -31,6 +31,7 @@ def serve(host):
     return server
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_hosts_reach_each_other_by_name_and_the_test_reaches_them():
     interfaces = socket.if_nameindex()
@@ -47,6 +48,7 @@ def test_hosts_reach_each_other_by_name_and_the_test_reaches_them():
     assert server.returncode is not None
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_replaced_host_has_a_new_address_and_loses_its_aliases():
     with Network("a", "b") as network:
@@ -60,6 +62,7 @@ def test_replaced_host_has_a_new_address_and_loses_its_aliases():
             network["b"].run("getent", "hosts", "service.example")
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_closing_kills_processes_that_a_command_left_behind():
     with Network("a") as network:
@@ -69,6 +72,7 @@ def test_closing_kills_processes_that_a_command_left_behind():
     assert parent.communicate(timeout=60)[0] == b"", "the pipe closes when sleep has exited"
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_disk_that_a_host_has_seen_can_be_restored_after_a_power_cut(power_disk):
     with Network("a") as network:

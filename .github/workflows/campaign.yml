@@ -17,9 +17,6 @@ jobs:
         with:
           fetch-depth: 0 # The upgrade tests build the released commits.
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -13,6 +13,26 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  readme:
+    name: README on Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    env:
+      PYTHON: python${{ matrix.python }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: ./scripts/demo --quick
+      - run: ./scripts/test
+
   stage:
     name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
@@ -26,9 +46,6 @@ jobs:
         with:
           fetch-depth: 0 # The upgrade tests build the released commits.
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
