@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -65,6 +66,7 @@ class FakeReplica:
     metadata: list[dict[str, Any]] = field(default_factory=list)
     leader: str = ""
     server: Any = None
+    handler_tasks: set[asyncio.Task[Any]] = field(default_factory=set)
 
     @property
     def address(self) -> str:
@@ -81,6 +83,10 @@ class FakeReplica:
 
     async def stop(self) -> None:
         await self.server.stop(None)
+        # gRPC cancels the handlers of ended calls in its own time, which is late on a busy machine.
+        others = self.handler_tasks - {asyncio.current_task()}
+        if unfinished := [task for task in others if task.cancel()]:
+            await asyncio.wait(unfinished)
 
 
 class _Handlers(grpc.GenericRpcHandler):
@@ -114,6 +120,7 @@ class _Handlers(grpc.GenericRpcHandler):
         replica = self.replica
 
         def record(request: Any, context: Any) -> None:
+            replica.handler_tasks.add(asyncio.current_task())
             replica.received.append((name, request))
             replica.metadata.append(dict(context.invocation_metadata()))
             if replica.leader:

@@ -24,6 +24,7 @@ from raftalloc.errors import (
     Rejected,
     Unavailable,
 )
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -145,11 +146,11 @@ def test_stopped_replica_is_skipped(run: Run, replicas: Any) -> None:
 def test_silent_replica_is_skipped_after_the_attempt_timeout(run: Run, replicas: Any) -> None:
     async def scenario() -> None:
         async def silent(request: Any, context: Any) -> None:
-            await asyncio.sleep(60)
+            await asyncio.Event().wait()
 
         async with (
             replicas(2) as cluster,
-            Client(addresses(cluster), attempt_timeout=0.2) as client,
+            Client(addresses(cluster), attempt_timeout=0.2, timeout=WAIT_TIMEOUT_S) as client,
         ):
             cluster[0].handlers[ALLOCATE] = silent
             cluster[1].handlers[ALLOCATE] = granted
