@@ -114,7 +114,7 @@ def is_ordinary_wait(state: State, shortage: Shortage) -> bool:
     columns = state.allocations.table.columns
     if columns["ends_ms"][rows].any():
         return True
-    holders = set(np.flatnonzero(np.bincount(columns["agent"][rows])).tolist())
+    holders = dict.fromkeys(np.flatnonzero(np.bincount(columns["agent"][rows])).tolist())
     return any(
         is_default_agent(queued.agent_id) or _exceeds_agent_limit(state, queued)
         for queued in _requests_for(state, shortage.kind)
