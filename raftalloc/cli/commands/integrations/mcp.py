@@ -39,7 +39,7 @@ def mcp(
         typer.Option(
             metavar="DURATION",
             parser=seconds_parser(1),
-            help="How long resources stay held after this process is killed.",
+            help="How long resources stay held after this process is killed. A waiting request can take twice as long.",
         ),
     ] = 15.0,
     endpoint: Endpoint = None,
