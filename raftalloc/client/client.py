@@ -134,6 +134,7 @@ class Client:
                 'for example, ["127.0.0.1:7001"]',
             )
         self._first_contact: FirstContact | None = None
+        self._grpc_transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
         if transport is not None:
             if token:
                 raise InvalidRequest("token", "cannot be added to a transport", "pass endpoints")
@@ -143,7 +144,11 @@ class Client:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
             router, self._first_contact = _build_router(
-                addresses, files, resolve_token(token), check_timeout(timeout)
+                addresses,
+                files,
+                resolve_token(token),
+                check_timeout(timeout),
+                self._grpc_transports,
             )
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
@@ -222,6 +227,12 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
     await through._caller.close_sessions(session_ids)
 
 
+async def disconnect_if_idle(client: Client) -> None:
+    """Close the connections that carry no call. The client stays usable."""
+    for transport in list(client._grpc_transports.values()):
+        await transport.disconnect_if_idle()
+
+
 def call_timeout(client: Client) -> float:
     """Return the default time limit of a client's calls, in seconds."""
     return client._caller.timeout
@@ -256,9 +267,12 @@ async def check_reachable(client: Client) -> None:
 
 
 def _build_router(
-    addresses: Sequence[str], tls: TlsFiles | None, token: str, timeout: float
+    addresses: Sequence[str],
+    tls: TlsFiles | None,
+    token: str,
+    timeout: float,
+    transports: WeakValueDictionary[str, GrpcTransport],
 ) -> tuple[Router, FirstContact]:
-    transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
     members = shared_members(tuple(addresses), tls)
     refresher: MemberRefresher | None = None
 

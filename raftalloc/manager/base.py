@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from raftalloc.client.client import TIMEOUT_S, Client, check_reachable
 from raftalloc.client.handles.session import Session
-from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
 from raftalloc.client.rpc.green_threads import check_native_threads
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.registry import UnboundLimiters
@@ -107,7 +107,7 @@ class ManagerBase(AsyncOnly):
         """
         self._is_closed = False
         if self._connection is not None:
-            self._connect()  # Raises in a forked child.
+            self._connect()  # Reconnects or raises in a forked child.
             return
         try:
             # An agent that only acquires and uses limiters then needs no other connection.
@@ -178,18 +178,23 @@ class ManagerBase(AsyncOnly):
         check_native_threads()
         connection = self._connection
         if connection is None:
-            collect_dropped_managers()
-            with self._lock:
-                if self._is_closed:
-                    raise closed_error()
-                if self._connection is None:
-                    opened = Connection(self._target, self._timeout)
-                    self._anchor = Anchor(opened, self._close_blocking)
-                    self._connection = opened
-                connection = self._connection
-        if connection.thread.is_inherited:
+            return self._open_connection(self._target)
+        if not connection.thread.is_inherited:
+            return connection
+        if connection.cluster is None or not FORK_GUARD.can_use_grpc:
             raise forked_error()
-        return connection
+        return self._open_connection(connection.cluster)
+
+    def _open_connection(self, target: Target) -> Connection:
+        collect_dropped_managers()
+        with self._lock:
+            if self._is_closed:
+                raise closed_error()
+            if self._connection is None or self._connection.thread.is_inherited:
+                opened = Connection(target, self._timeout)
+                self._anchor = Anchor(opened, self._close_blocking)
+                self._connection = opened
+            return self._connection
 
     def _detach(self) -> Connection | None:
         """Mark the manager closed, and return the connection if this process must close it."""

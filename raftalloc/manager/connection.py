@@ -13,8 +13,11 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.client.client import close_sessions
+from raftalloc.client.client import close_sessions, disconnect_if_idle, observe_calls
 from raftalloc.client.handles.session import Session
+from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.loop_thread import STOP_TIMEOUT_S
+from raftalloc.errors import InvalidRequest
 from raftalloc.manager.backend import (
     ClusterBackend,
     EmbeddedBackend,
@@ -161,13 +164,38 @@ class Connection:
         finally:
             self.close()
 
+    def prepare_for_fork(self) -> None:
+        """Close the channels of an idle connection, so that the child can open its own."""
+        if self.cluster is None or self.thread.is_current:
+            return
+        has_other_loop = not all(loop.is_closed() for loop in self._sessions.copy())
+        if has_other_loop or self._agent or self.background.has_work:
+            return
+        # Another thread may have closed the connection, or the program may be blocking its loop.
+        with suppress(InvalidRequest, TimeoutError):
+            self.thread.start(self._disconnect()).result(STOP_TIMEOUT_S)
+
+    def disown(self) -> None:
+        """In a forked child, refuse calls, which would reuse the parent's idempotency sessions."""
+
+        def refuse(_method: str) -> None:
+            raise forked_error()
+
+        for session in (self.background, *self._sessions.values()):
+            observe_calls(session.client, refuse)
+
+    async def _disconnect(self) -> None:
+        await self._disconnect_closed_loops()
+        await self.background.monitor.stop_lingering()
+        await disconnect_if_idle(self.background.client)
+
     def _start_closing(self, session: Session) -> None:
         """Close a session's channels on its loop. `close` frees its idempotency sessions."""
         task = asyncio.create_task(session.client._router.close(), name="close-dropped-client")
         self._closings[task.get_loop()] = task
 
     async def _disconnect_closed_loops(self) -> None:
-        for loop, session in self._sessions.items():
+        for loop, session in self._sessions.copy().items():
             if loop.is_closed():
                 with suppress(RuntimeError):  # The loop was closed with tasks still running.
                     await session.client._router.close()

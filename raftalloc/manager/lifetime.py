@@ -155,7 +155,7 @@ class _OpenConnections:
         self._fewest = 0
         """The lowest number of connections to clusters since the last collection."""
         self._has_opened_since_fork = False
-        os.register_at_fork(before=self._close_unused, after_in_child=self._lifetimes.clear)
+        os.register_at_fork(before=self._prepare_for_fork, after_in_child=self._disown)
 
     def add(self, lifetime: Lifetime) -> None:
         self._lifetimes.add(lifetime)
@@ -173,13 +173,18 @@ class _OpenConnections:
             self._fewest = count
             gc.collect()
 
-    def _close_unused(self) -> None:
-        """Prepare for a fork, whose child can use gRPC only if no connection is open."""
+    def _prepare_for_fork(self) -> None:
+        """Close unused connections and idle channels. A child can use gRPC only if none is open."""
         if self._has_opened_since_fork and self._of_clusters():
             gc.collect()
         self._has_opened_since_fork = False
         for lifetime in self._lifetimes.copy():
             lifetime.close_if_unused()
+            lifetime.connection.prepare_for_fork()
+
+    def _disown(self) -> None:
+        while self._lifetimes:
+            self._lifetimes.pop().connection.disown()
 
     def _of_clusters(self) -> list[Lifetime]:
         return [each for each in self._lifetimes.copy() if each.connection.cluster]

@@ -280,7 +280,7 @@ class SyncResourceManager:
         manager = self.asynchronous
         manager._is_closed = False
         if manager._connection is not None:
-            manager._connect()  # Raises in a forked child.
+            manager._connect()  # Reconnects or raises in a forked child.
             return
         try:
             self.run(check_reachable(self.client))

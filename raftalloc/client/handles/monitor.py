@@ -105,6 +105,12 @@ class AllocationMonitor:
             self._waiters.remove(failure)
             self._waited_at = loop_time()
 
+    async def stop_lingering(self) -> None:
+        """End the call that stays open for the next allocation, if nothing is held."""
+        if self._task is not None and not self._ids:
+            self._outdated.set()
+            await asyncio.wait([self._task], timeout=POLL_INTERVAL_S)
+
     async def close(self) -> None:
         for tracker in self._ids:
             tracker.on_change = None

@@ -337,6 +337,10 @@ class SecureChannels:
         self._files = None
         for channel in filter(None, channels):
             await channel.raw.close()
+        await self.wait_closed()
+
+    async def wait_closed(self) -> None:
+        """Wait for the channels that have begun to close."""
         await asyncio.gather(*self._closing)
         FORK_GUARD.note_close()
 

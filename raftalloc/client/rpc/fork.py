@@ -46,6 +46,10 @@ class ForkGuard:
         """Make the next fork wait until a stopped thread has left the process."""
         self._exiting.append(str(native_id))
 
+    @property
+    def can_use_grpc(self) -> bool:
+        return not self._is_unsafe
+
     def check(self) -> None:
         if self._is_unsafe:
             raise InvalidRequest(
@@ -64,6 +68,8 @@ class ForkGuard:
         if self._channels or not (self._has_used_grpc or self._exiting) or not _THREADS.is_dir():
             return
         for _ in range(_POLLS_MAX):
+            if self._channels:  # Another thread has connected meanwhile.
+                return
             if not any(map(self._is_shutting_down, _THREADS.iterdir())):
                 break
             time.sleep(_POLL_INTERVAL_S)

@@ -80,9 +80,9 @@ class LoopThread:
             raise
         return job.result.result()
 
-    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> concurrent.futures.Future[None]:
         """Run a coroutine on the thread without waiting for it. `stop` cancels it."""
-        self._submit(coroutine)
+        return self._submit(coroutine).result
 
     def stop(self) -> None:
         """Cancel the remaining tasks and end the thread. Call it once."""

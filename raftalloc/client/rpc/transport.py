@@ -401,13 +401,28 @@ class GrpcTransport:
         """Close the channels and abort calls in flight."""
         self._closed = True
         self._channel = None
+        await self._end_streams()
+        await self._redialer.close()
+        await self._channels.close()
+
+    async def disconnect_if_idle(self) -> None:
+        """Close the channel unless a call is in flight. The next call opens another."""
+        channel = self._channel
+        streams = [stream for stream in self._streams if not stream.task.done()]
+        # Each stream counts as one user of its channel, even without calls.
+        if channel is None or [stream.channel for stream in streams] != [channel] * channel.users:
+            return
+        self._channel = None
+        self._channels.drop(channel)
+        await self._end_streams()
+        await self._channels.wait_closed()
+
+    async def _end_streams(self) -> None:
         tasks = [stream.task for stream in self._streams if not stream.task.done()]
         self._streams = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._redialer.close()
-        await self._channels.close()
 
     def is_connected(self) -> bool:
         """Return whether the connection is open, and start opening it otherwise."""

@@ -142,12 +142,13 @@ in_child(SyncResourceManager().get_queue)
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_fork_needs_a_parent_without_connections(cluster):
+def test_fork_needs_a_parent_that_holds_nothing(cluster):
     before, inherited, new, after = run_script(f"""
 make = lambda: SyncResourceManager(config_path={cluster.config.path!r})
 manager = make()
 in_child(manager.get_queue)
-manager.get_queue()
+manager.register_node("box", {{"cpu": 1}})
+allocation = manager.acquire(cpu=1, agent_id="a")
 in_child(manager.get_queue)
 in_child(make().get_queue)
 manager.close()

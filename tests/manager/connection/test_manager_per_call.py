@@ -1,4 +1,4 @@
-"""Real programs that create a manager for each call: descriptors, forks, credentials and exits."""
+"""Real programs that drop their managers or fork: descriptors, forks, credentials and exits."""
 
 import asyncio
 import subprocess
@@ -128,6 +128,82 @@ if __name__ == "__main__":
         print(pool.apply(blocking))
 """)
     assert node_id == "box"
+
+
+@pytest.mark.parametrize("call", ["query", "query_in_a_loop"])
+def test_idle_manager_works_on_both_sides_of_a_fork(run_program, call):
+    distinct_grants = run_program(f"""
+from raftalloc.client.handles.monitor import FOLLOW_AFTER_S
+
+manager = SyncResourceManager(**OPTIONS)
+async_manager = ResourceManager(**OPTIONS)
+
+def query(seconds):
+    with manager.acquire(cpu=1, wait=True) as allocation:
+        time.sleep(seconds)
+        return allocation.id
+
+def query_in_a_loop(seconds):
+    async def main():
+        await async_manager.list_nodes()
+        async with async_manager.acquire(cpu=1, wait=True) as allocation:
+            await asyncio.sleep(seconds)
+            return allocation.id
+    return asyncio.run(main())
+
+ids = []
+for seconds in (0, 2 * FOLLOW_AFTER_S, 0):
+    ids.append({call}(seconds))
+    with multiprocessing.get_context("fork").Pool(2) as pool:
+        ids += pool.map({call}, [0, 0, 0])
+print(len(set(ids)))
+""")
+    assert distinct_grants == "12"
+
+
+def test_client_taken_before_a_fork_works_only_in_the_parent(run_program):
+    printed = run_program("""
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+
+manager = SyncResourceManager(**OPTIONS)
+client = manager.client
+
+def allocate():
+    request = AllocateRequest(agent_id="a", resources={"cpu": 1}, duration_ms=1000)
+    return manager.run(client.allocator.allocate(request)).HasField("granted")
+
+allocate()
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    try:
+        pool.apply(allocate)
+    except InvalidRequest as error:
+        print(error.problem)
+print(allocate())
+""")
+    assert printed.splitlines() == ["belongs to the parent process", "True"]
+
+
+def test_forks_do_not_disturb_the_calls_of_other_threads(run_program):
+    faults = run_program("""
+manager = SyncResourceManager(**OPTIONS)
+
+def work():
+    for _ in range(30):
+        manager.list_nodes()
+        with manager.acquire(cpu=1):
+            pass
+        time.sleep(0.01)
+
+manager.initialize()
+worker = threading.Thread(target=work)
+worker.start()
+while worker.is_alive():
+    if os.fork() == 0:
+        os._exit(0)
+    os.wait()
+print(manager.client.faults)
+""")
+    assert faults == "0"
 
 
 def test_next_manager_uses_a_changed_token(run_program):
