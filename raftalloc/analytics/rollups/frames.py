@@ -61,7 +61,8 @@ class Frame:
 
     def where(self, name: str, is_wanted: Callable[[Value], bool]) -> Array:
         """Return a mask of the rows whose value passes a test, which runs once per value."""
-        values, inverse = self.listed(name)
+        # Columns can share a list, whose unused values may then have any type.
+        values, inverse = self.used(name)
         mask: Array = np.fromiter(map(is_wanted, values), np.bool_, len(values))[inverse]
         return mask
 

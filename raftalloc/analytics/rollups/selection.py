@@ -149,7 +149,7 @@ class Selection:
         stored, derive = derived.get(name, (name, None))
         if stored not in frame.columns:
             return [""], np.zeros(len(frame), np.int64)
-        values, inverse = frame.listed(stored)
+        values, inverse = frame.used(stored) if derive else frame.listed(stored)
         if name == BLOCKER and not self._visibility.is_cluster_wide:
             return [hide_foreign_pool(str(each)) for each in values], inverse
         return list(map(derive, values)) if derive else values, inverse

@@ -201,6 +201,17 @@ def test_the_owner_of_a_pool_sees_its_capacity_and_all_work_on_it():
     assert [row.agent_id for row in read_history(rollups, HistoryQuery()).rows] == ["guest"]
 
 
+@pytest.mark.parametrize(
+    "query", [HistoryQuery("web"), HistoryQuery(node_id="n"), HistoryQuery(search="WE")]
+)
+@pytest.mark.parametrize("elapsed_ms", [5, 20], ids=["live", "ended"])
+def test_history_is_filtered_when_rows_outnumber_distinct_values(query, elapsed_ms):
+    cluster = Harness(node("n", cpu=100), replicas=None)
+    cluster.submit(*(allocate("web", cpu=1, duration_ms=10) for _ in range(50)))
+    cluster.advance_to(START_MS + elapsed_ms)
+    assert len(read_history(reader_for(cluster), query).rows) == 50
+
+
 def test_groups_beyond_the_limit_are_combined_and_reported(monkeypatch):
     monkeypatch.setattr(facts, "GROUPS_MAX", 2)
     cluster = Harness(node("n", cpu=100), replicas=None)
