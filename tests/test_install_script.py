@@ -114,6 +114,16 @@ def test_moved_environment_is_replaced(machine):
     assert "Replacing .venv" in machine.install()
 
 
+def test_linked_environment_is_never_replaced(machine):
+    machine.add_python("3.11")
+    machine.install()
+    shared = (machine.project / ".venv").rename(machine.home / "shared")
+    machine.project = machine.project.rename(machine.home / "other")
+    (machine.project / ".venv").symlink_to(shared)
+    assert "`rm .venv`" in machine.install(exit_code=1)
+    assert (shared / "packages").exists()
+
+
 def test_failed_download_is_repeated(machine):
     machine.add_python("3.11")
     assert "run the same command again" in machine.install(exit_code=1, OFFLINE="1")
