@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.client import close_sessions, disconnect_if_idle, observe_calls
 from raftalloc.client.handles.session import Session
-from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
 from raftalloc.client.rpc.loop_thread import STOP_TIMEOUT_S
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.backend import (
@@ -157,8 +157,11 @@ class Connection:
 
     def close_dropped(self) -> None:
         """Close after `wind_down`. An embedded replica stays open."""
+        self.background.is_dropped = True
         if isinstance(self._backend, EmbeddedBackend):
             self._backend.keep_open()
+        else:
+            FORK_GUARD.require_shutdown()
         try:
             self.thread.block_on(self._disconnect_closed_loops())
         finally:
@@ -166,11 +169,12 @@ class Connection:
 
     def prepare_for_fork(self) -> None:
         """Close the channels of an idle connection, so that the child can open its own."""
-        if self.cluster is None or self.thread.is_current:
+        if self.cluster is None or self.thread.is_current or FORK_GUARD.is_grpc_shared:
             return
         has_other_loop = not all(loop.is_closed() for loop in self._sessions.copy())
         if has_other_loop or self._agent or self.background.has_work:
             return
+        FORK_GUARD.require_shutdown()
         # Another thread may have closed the connection, or the program may be blocking its loop.
         with suppress(InvalidRequest, TimeoutError):
             self.thread.start(self._disconnect()).result(STOP_TIMEOUT_S)

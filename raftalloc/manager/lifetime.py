@@ -17,7 +17,7 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.rpc.fork import FORK_GUARD
+from raftalloc.client.rpc.fork import FORK_GUARD, keeping_interrupts
 from raftalloc.client.rpc.loop_thread import STOP_TIMEOUT_S
 from raftalloc.errors import InvalidRequest
 
@@ -146,7 +146,7 @@ class _OpenConnections:
     """This process's connections.
 
     A reference cycle, as through a traceback, hides that a manager was dropped. The garbage collector
-    knows nothing of descriptors or forks, so this class runs it when they are at stake.
+    knows nothing of descriptors, so this class runs it when they accumulate.
     """
 
     def __init__(self) -> None:
@@ -154,12 +154,12 @@ class _OpenConnections:
         self.uncollected = 0
         self._fewest = 0
         """The lowest number of connections to clusters since the last collection."""
-        self._has_opened_since_fork = False
-        os.register_at_fork(before=self._prepare_for_fork, after_in_child=self._disown)
+        os.register_at_fork(
+            before=keeping_interrupts(self._prepare_for_fork), after_in_child=self._disown
+        )
 
     def add(self, lifetime: Lifetime) -> None:
         self._lifetimes.add(lifetime)
-        self._has_opened_since_fork = True
 
     def discard(self, lifetime: Lifetime) -> None:
         self._lifetimes.discard(lifetime)
@@ -175,9 +175,6 @@ class _OpenConnections:
 
     def _prepare_for_fork(self) -> None:
         """Close unused connections and idle channels. A child can use gRPC only if none is open."""
-        if self._has_opened_since_fork and self._of_clusters():
-            gc.collect()
-        self._has_opened_since_fork = False
         for lifetime in self._lifetimes.copy():
             lifetime.close_if_unused()
             lifetime.connection.prepare_for_fork()

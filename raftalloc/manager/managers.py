@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
 from raftalloc.client.client import TIMEOUT_S, check_reachable
-from raftalloc.client.handles.allocation import discard
+from raftalloc.client.handles.allocation import already_released, discard
 from raftalloc.client.handles.reservation import discard_reservation
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.requests import Priority
@@ -438,16 +438,19 @@ def _allocate(thread: LoopThread, pending: Coroutine[Any, Any, Allocation]) -> S
 
 
 def _to_blocking(allocation: Allocation) -> SyncAllocation:
-    thread = allocation._session.thread
-    assert thread is not None, "a blocking manager uses only its background session"
-    return SyncAllocation(_ThreadRunner(thread), allocation)
+    return SyncAllocation(_ThreadRunner(allocation), allocation)
 
 
 class _ThreadRunner:
     """Runs a handle's calls without its manager, which a released handle must not keep connected."""
 
-    def __init__(self, thread: LoopThread) -> None:
-        self._thread = thread
+    def __init__(self, allocation: Allocation) -> None:
+        self._allocation = allocation
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return self._thread.block_on(coroutine)
+        session = self._allocation._session
+        assert session.thread is not None, "a blocking manager uses only its background session"
+        if session.is_dropped:
+            coroutine.close()
+            raise already_released(self._allocation)
+        return session.thread.block_on(coroutine)

@@ -117,7 +117,8 @@ class SyncAllocation:
 
     def finish_move(self) -> None:
         """Complete a migration. See `Allocation.finish_move`."""
-        self._manager.run(self.asynchronous.finish_move())
+        if not self.asynchronous._is_released:
+            self._manager.run(self.asynchronous.finish_move())
 
     def wait_preempting(self) -> datetime:
         """Block until a preemption notice arrives. See `Allocation.wait_preempting`."""

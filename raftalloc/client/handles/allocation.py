@@ -81,6 +81,7 @@ class HandleOwner(Protocol):
     cleanups: CleanupTasks
     rollbacks: Rollbacks
     thread: LoopThread | None
+    is_dropped: bool
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T: ...
 
@@ -92,9 +93,22 @@ def _on_session_loop(
 
     @functools.wraps(method)
     async def call(self: Allocation, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if self._session.is_dropped:
+            raise already_released(self)
         return await self._session.call(method(self, *args, **kwargs))
 
     return call
+
+
+def already_released(allocation: Allocation) -> RaftallocError:
+    """Return the cluster's answer for a handle whose dropped manager can no longer ask it."""
+    if not allocation.success:
+        return _not_granted(allocation)
+    return Rejected("ALREADY_ENDED", f"allocation {allocation.id} has already ended")
+
+
+def _not_granted(allocation: Allocation) -> InvalidRequest:
+    return InvalidRequest("allocation", f"was not granted: {allocation.reason}", "check `success`")
 
 
 class Allocation:
@@ -318,7 +332,7 @@ class Allocation:
                 select a granted rate.
         """
         if not self.success:
-            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+            raise _not_granted(self)
         if len(self.members) > 1:
             raise InvalidRequest(
                 "allocation", "has one rate per member", "call rate_limiter on each of `members`"
@@ -338,7 +352,7 @@ class Allocation:
         """
         extension_ms = to_duration_ms(extension, field="extension")
         if not self.success:
-            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+            raise _not_granted(self)
         for member in self.members if extension_ms else ():
             check_extendable(member._message, field="extension")
 
@@ -368,7 +382,7 @@ class Allocation:
         """
         demand = parse_resources(resources)
         if not self.success:
-            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+            raise _not_granted(self)
         for member in self.members:
             request = allocator_pb2.ResizeRequest(
                 allocation_id=member.id,
@@ -405,7 +419,7 @@ class Allocation:
         peaks = parse_limits(peak or {}, field="peak")
         window_ms = to_duration_ms(window, field="window")
         if not self.success:
-            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+            raise _not_granted(self)
         for member in self.members:
             now = loop_time()
             previous = member._reported_at
@@ -457,14 +471,14 @@ class Allocation:
             raise self.lost
         return self.preempt_at
 
-    @_on_session_loop
     async def finish_move(self) -> None:
         """Release the old allocation of every migrated member, once its work has moved.
 
         Raises:
             Unavailable: The cluster could not be reached.
         """
-        await self._session.cleanups.run(call_each(self._trackers, AllocationTracker.finish_move))
+        if not self._is_released:
+            await self._finish_move()
 
     async def release(self) -> None:
         """Release every member. Does nothing if not granted or already released.
@@ -572,6 +586,10 @@ class Allocation:
             tracker.stop()  # All leases must lapse even if the first release fails.
         await self._session.cleanups.run(self._release_members())
 
+    @_on_session_loop
+    async def _finish_move(self) -> None:
+        await self._session.cleanups.run(call_each(self._trackers, AllocationTracker.finish_move))
+
     async def _release_members(self) -> None:
         for member in self.members:
             member._rates.stop()
@@ -598,7 +616,7 @@ class Allocation:
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""
         if not self.success:
-            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+            raise _not_granted(self)
         if condition():
             return
         watch_task = asyncio.ensure_future(self._session.monitor.attend(self._trackers))

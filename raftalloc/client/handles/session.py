@@ -70,6 +70,8 @@ class Session:
         self._acquirer = Acquirer(client, self.rollbacks, urgent=urgent)
         self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()
+        self.is_dropped = False
+        """Whether the session closed by itself, after its last handle was released."""
         self._handles: weakref.WeakKeyDictionary[Allocation, None] = weakref.WeakKeyDictionary()
 
     @property

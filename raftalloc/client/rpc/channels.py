@@ -380,6 +380,7 @@ class SecureChannels:
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
+    @FORK_GUARD.opening()
     def _open(self) -> Channel:
         if self._tls is None:
             raw = grpc.aio.insecure_channel(self._address, options=self._options)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
+import threading
 import time
 import weakref
 from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +25,8 @@ _GRPC_THREAD_PREFIXES: Final = (b"grpc_", b"event_engine", b"lifeguard")
 _POLL_INTERVAL_S: Final = 0.002
 _POLLS_MAX: Final = 1000
 """Bounds the wait, because another library may keep gRPC running."""
+_POLLS_BEFORE_COLLECTION: Final = 100
+_INTERRUPT_DELAY_S: Final = 0.1
 
 
 class ForkGuard:
@@ -31,12 +37,31 @@ class ForkGuard:
         self._is_unsafe = False
         self._has_used_grpc = False
         self._has_closed_channels = False
-        self._exiting: deque[str] = deque(maxlen=64)
-        os.register_at_fork(before=self._wait_for_shutdown, after_in_child=self._on_fork)
+        self._exiting: deque[int | None] = deque(maxlen=64)
+        self._requires_shutdown = False
+        self.is_grpc_shared = False
+        """Whether gRPC has kept running without our channels, as it does for another library."""
+        os.register_at_fork(
+            before=keeping_interrupts(self._wait_for_shutdown), after_in_child=self._on_fork
+        )
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Count a channel that is being built as open, because another thread may fork meanwhile."""
+        placeholder = threading.Event()
+        self.track(placeholder)
+        try:
+            yield
+        finally:
+            self._channels.discard(placeholder)
 
     def track(self, channel: object) -> None:
         self._channels.add(channel)
         self._has_used_grpc = True
+
+    def require_shutdown(self) -> None:
+        """Let a child use gRPC only after a complete shutdown. Call this to close channels unasked."""
+        self._requires_shutdown = True
 
     def note_close(self) -> None:
         """Make the next fork free the closed channels, which reference cycles may still hold."""
@@ -44,7 +69,7 @@ class ForkGuard:
 
     def expect_exit(self, native_id: int | None) -> None:
         """Make the next fork wait until a stopped thread has left the process."""
-        self._exiting.append(str(native_id))
+        self._exiting.append(native_id)
 
     @property
     def can_use_grpc(self) -> bool:
@@ -67,26 +92,46 @@ class ForkGuard:
             gc.collect()
         if self._channels or not (self._has_used_grpc or self._exiting) or not _THREADS.is_dir():
             return
-        for _ in range(_POLLS_MAX):
+        for native_id in self._exiting.copy():
+            wait_for_destructors(native_id)
+        self._exiting.clear()
+        if self._has_used_grpc:
+            self._wait_for_grpc_threads()
+
+    def _wait_for_grpc_threads(self) -> None:
+        for poll in range(1 if self.is_grpc_shared else _POLLS_MAX):
+            is_running = any(map(_may_be_grpc_thread, _THREADS.iterdir()))
             if self._channels:  # Another thread has connected meanwhile.
                 return
-            if not any(map(self._is_shutting_down, _THREADS.iterdir())):
-                break
+            if not is_running:
+                self._has_used_grpc = self._requires_shutdown = self.is_grpc_shared = False
+                return
+            if poll == _POLLS_BEFORE_COLLECTION:
+                gc.collect()  # A finished call in a reference cycle also keeps gRPC running.
             time.sleep(_POLL_INTERVAL_S)
-        self._has_used_grpc = False
-        self._exiting.clear()
-
-    def _is_shutting_down(self, thread: Path) -> bool:
-        try:
-            name = (thread / "comm").read_bytes()
-        except OSError:
-            return True  # It has just exited, and may have started another.
-        return thread.name in self._exiting or (
-            self._has_used_grpc and name.startswith(_GRPC_THREAD_PREFIXES)
-        )
+        self.is_grpc_shared = True
 
     def _on_fork(self) -> None:
-        self._is_unsafe |= bool(self._channels)
+        self._is_unsafe |= bool(self._channels) or (self._requires_shutdown and self._has_used_grpc)
+
+
+def _may_be_grpc_thread(thread: Path) -> bool:
+    try:
+        return (thread / "comm").read_bytes().startswith(_GRPC_THREAD_PREFIXES)
+    except OSError:
+        return True  # It has just exited, and may have started another.
+
+
+def keeping_interrupts(hook: Callable[[], None]) -> Callable[[], None]:
+    """Wrap a fork hook, whose exceptions Python discards, so that Ctrl-C takes effect after the fork."""
+
+    def run() -> None:
+        try:
+            hook()
+        except KeyboardInterrupt:
+            threading.Timer(_INTERRUPT_DELAY_S, os.kill, (os.getpid(), signal.SIGINT)).start()
+
+    return run
 
 
 def wait_for_destructors(native_id: int | None) -> None:

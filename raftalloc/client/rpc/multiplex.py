@@ -112,6 +112,7 @@ class CallStream:
         in_use = contextlib.ExitStack()
         in_use.enter_context(channel)
         self.task.add_done_callback(lambda _: in_use.close())
+        self.task.add_done_callback(lambda _: self._pinger.detach())
         self.task.add_done_callback(_drop_cancellation)
 
     def needs_replacing(self, *, at_once: bool = False) -> bool:

@@ -68,6 +68,10 @@ class Pinger:
             self._round_trip_s = max(self._received_at - self._asked_at, self._round_trip_s / 2)
             self._asked_at = None
 
+    def detach(self) -> None:
+        """Forget a stream that has ended, or this cycle would keep its channel until a collection."""
+        self._ping = self._on_dead = lambda: None
+
     def _check(self) -> None:
         if self._timer is not None:
             if self._loop.time() - self._due_at > LATE_S:

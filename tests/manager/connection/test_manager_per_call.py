@@ -206,6 +206,101 @@ print(manager.client.faults)
     assert faults == "0"
 
 
+CHILD = """
+manager = SyncResourceManager(**OPTIONS)
+
+def call_in_child():
+    if os.fork() == 0:
+        try:
+            manager.list_nodes()
+            print("served", flush=True)
+        except InvalidRequest:
+            print("refused", flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_child_is_refused_while_another_thread_builds_a_channel(run_program):
+    outcome = run_program(f"""{CHILD}
+import grpc
+
+build_channel = grpc.aio.secure_channel
+building = threading.Event()
+forked = threading.Event()
+
+def build_slowly(*arguments, **options):
+    grpc.aio.secure_channel = build_channel
+    building.set()
+    forked.wait()
+    return build_channel(*arguments, **options)
+
+grpc.aio.secure_channel = build_slowly
+worker = threading.Thread(target=blocking)
+worker.start()
+building.wait()
+call_in_child()
+forked.set()
+worker.join()
+""")
+    assert outcome == "refused"
+
+
+def test_child_is_refused_if_another_library_uses_grpc(run_program):
+    outcomes = run_program(f"""{CHILD}
+import grpc
+
+other = grpc.insecure_channel(manager.client.addresses[0])
+for _ in range(2):
+    manager.list_nodes()
+    call_in_child()
+""")
+    assert outcomes.split() == ["refused", "refused"]
+
+
+def test_fork_needs_no_garbage_collection(run_program):
+    outcome = run_program(f"""{CHILD}
+with manager.acquire(cpu=1):
+    pass
+gc.freeze()
+call_in_child()
+""")
+    assert outcome == "served"
+
+
+def test_interrupt_during_the_preparation_of_a_fork_is_kept(run_program):
+    outcome = run_program(f"""{CHILD}
+import signal
+from raftalloc.manager.connection import Connection
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+Connection.prepare_for_fork = lambda _: signal.raise_signal(signal.SIGINT)
+manager.list_nodes()
+try:
+    call_in_child()
+    while True:
+        time.sleep(0.01)
+except KeyboardInterrupt:
+    print("interrupted")
+""")
+    assert "interrupted" in outcome
+
+
+def test_released_handle_answers_as_the_cluster_would(run_program):
+    codes = run_program("""
+with SyncResourceManager(**OPTIONS).acquire(cpu=1) as allocation:
+    pass
+asyncio.run(disconnected())
+allocation.finish_move()
+for renew in (allocation.renew, lambda: asyncio.run(allocation.asynchronous.renew())):
+    try:
+        renew()
+    except Rejected as error:
+        print(error.code)
+""")
+    assert codes.split() == ["ALREADY_ENDED", "ALREADY_ENDED"]
+
+
 def test_next_manager_uses_a_changed_token(run_program):
     outcome = run_program("""
 blocking()
