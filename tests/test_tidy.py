@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -143,10 +144,13 @@ def _violations(rule: Callable[[ast.Module], Iterator[str]], paths: list[Path]) 
 
 def _project_files() -> list[Path]:
     """Return the project's files, including new ones, except ignored and generated files."""
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT, capture_output=True, text=True, check=True,
-    )  # fmt: skip
+    with tempfile.TemporaryDirectory() as empty:
+        git = ["git"]
+        if not (ROOT / ".git").exists():  # A download has ignore rules, but no repository.
+            git += ["--git-dir", empty, "--work-tree", str(ROOT)]
+            subprocess.run(["git", "init", "--quiet", "--bare", empty], check=True)
+        command = [*git, "ls-files", "--cached", "--others", "--exclude-standard"]
+        listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     paths = [ROOT / name for name in listed.stdout.splitlines()]
     generated = ROOT / "raftalloc/api/v1"
     return [path for path in paths if path.is_file() and generated not in path.parents]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -45,7 +46,7 @@ class Deployment:
 
     def invoke(self, command, exit_code=0):
         with chdir(self.directory):
-            result = CliRunner().invoke(app, command.split(), catch_exceptions=False)
+            result = CliRunner().invoke(app, shlex.split(command), catch_exceptions=False)
         assert result.exit_code == exit_code, (command, result.output)
         return result
 

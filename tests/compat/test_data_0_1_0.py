@@ -64,7 +64,7 @@ def test_released_data_directory_can_be_encrypted(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_released_data_directory_restores_and_keeps_its_rules(tmp_path):
     deployment = Deployment(tmp_path, free_ports(3), "restored")
-    restored = deployment.offline(f"restore {FIXTURES / 'data/n1'} -c cluster.toml")
+    restored = deployment.offline(f"restore '{FIXTURES}/data/n1' -c cluster.toml")
     assert restored["index"] == EXPECTED["log verify"]["last_index"]
     with deployment.running():
         results = {query: deployment.online(query) for query in EXPECTED["queries"]}

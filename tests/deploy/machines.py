@@ -35,7 +35,7 @@ for file; do
     case "$target" in */) path="${target#*:}${file##*/}" ;; *) path="${target#*:}" ;; esac
     ssh "${target%%:*}" "[ -e $path ] || install -m $(stat -c %a "$file") /dev/null $path; cat >$path" <"$file" || exit
 done""",
-    "systemctl": f'exec {sys.executable} -I {Path(__file__).with_name("systemctl.py")} "$@"',
+    "systemctl": f'exec "{sys.executable}" -I "{Path(__file__).with_name("systemctl.py")}" "$@"',
 }
 
 

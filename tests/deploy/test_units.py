@@ -24,17 +24,25 @@ def analyze(program, *arguments):
     return done.stderr
 
 
-def test_systemd_accepts_every_setting(program, tmp_path):
+@pytest.fixture
+def prefix(tmp_path_factory):
+    """A path to this environment that needs no quoting in a unit file."""
+    link = tmp_path_factory.mktemp("opt") / "raftalloc"
+    link.symlink_to(sys.prefix)
+    return str(link)
+
+
+def test_systemd_accepts_every_setting(program, prefix, tmp_path):
     for unit in UNITS:  # It checks that the programs exist.
-        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/raftalloc", sys.prefix))
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/raftalloc", prefix))
     assert "raftalloc" not in analyze(program, "verify", *tmp_path.iterdir())
 
 
-def test_systemd_accepts_the_user_unit(program, tmp_path, monkeypatch):
+def test_systemd_accepts_the_user_unit(program, prefix, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     shipped = ROOT / "deploy/systemd-user/raftalloc.service"
     unit = tmp_path / shipped.name
-    unit.write_text(shipped.read_text().replace("/opt/raftalloc", sys.prefix))
+    unit.write_text(shipped.read_text().replace("/opt/raftalloc", prefix))
     assert "raftalloc" not in analyze(program, "--user", "verify", unit)
 
 

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 def service(tmp_path):
     LocalCluster.create(tmp_path, replicas=1, any_ports=True)
     (line,) = read_unit(ROOT / "deploy/systemd-user/raftalloc.service")["ExecStart"]
-    command = shlex.split(line.replace("/opt/raftalloc", sys.prefix))
+    command = shlex.split(line.replace("/opt/raftalloc", shlex.quote(sys.prefix)))
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as process:
         assert "leader" in process.stdout.readline()

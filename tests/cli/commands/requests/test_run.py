@@ -180,7 +180,7 @@ class TestProcess:
         burn = (
             "import time; held = b'x' * 200_000_000; exec('while time.process_time() < 1.2: pass')"
         )
-        process = start("cpu=4 memory=2 --type burner", f'{sys.executable} -c "{burn}"; true')
+        process = start("cpu=4 memory=2 --type burner", f"{python(burn)}; true")
         assert process.wait() == 0
         cpu, memory = manager.analyze_efficiency(quota="burner").kinds
         assert 1.1 < cpu.used_hours * 3600 < 1.6
