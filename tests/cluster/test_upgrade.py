@@ -166,7 +166,11 @@ async def make_limited_call(client):
     await registry.close()
 
 
-@pytest.mark.parametrize("release", upgrade_sources())
+def last_release_with_older_rules():
+    return [name for name, rules in releases.RULES_VERSIONS.items() if rules < RULES_VERSION][-1]
+
+
+@pytest.mark.parametrize("release", sorted({*upgrade_sources(), last_release_with_older_rules()}))
 def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
     rules = releases.RULES_VERSIONS[release]
 
@@ -178,9 +182,10 @@ def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
         if rules > 1:
             await make_limited_call(client)
         for replica_id in (*followers, leader):
-            with pytest.raises(Rejected) as rejected:
-                await client.admin.raise_rules(RAISE_RULES, timeout=20.0)
-            assert rejected.value.code == "RULES_UNKNOWN"
+            if rules < RULES_VERSION:
+                with pytest.raises(Rejected) as rejected:
+                    await client.admin.raise_rules(RAISE_RULES, timeout=20.0)
+                assert rejected.value.code == "RULES_UNKNOWN"
             await stop_replica(cluster, replica_id)
             cluster.start(replica_id)
             await cluster.wait_responsive(replica_id)
@@ -213,10 +218,14 @@ def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
             await assert_consistent(cluster, acks)
             assert await running_versions(cluster) == {(CURRENT, RULES_VERSION)}
 
-            # A downgraded replica names the rules that it lacks, and the others keep serving.
             leader = await cluster.wait_leader()
             await stop_replica(cluster, leader)
             start_release(cluster, leader)
+            if rules == RULES_VERSION:
+                await cluster.wait_responsive(leader)
+                await assert_consistent(cluster, acks)
+                return
+            # A downgraded replica names the rules that it lacks, and the others keep serving.
             with pytest.raises(GroupError, match=f"rules (version )?{RULES_VERSION}"):
                 await cluster.wait_responsive(leader)
             assert await cluster.wait_leader(other_than=leader)
