@@ -229,7 +229,10 @@ def _raise_transport_error(rpc: Rpc, error: Exception) -> NoReturn:
     if isinstance(error, ReplicaFailed):
         raise error
     if isinstance(error, RaftallocError):
-        raise drop_tracebacks(error)
+        try:
+            raise drop_tracebacks(error)
+        finally:
+            del error  # A cycle with the traceback would keep the callers' frames.
     if isinstance(error, TimeoutError):
         raise OutcomeUnknown(f"{rpc.name}: deadline exceeded") from drop_tracebacks(error)
     raise ReplicaFailed(f"{rpc.name}: internal error: {error}") from error

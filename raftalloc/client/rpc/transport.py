@@ -209,7 +209,10 @@ class GrpcTransport:
                             f"{self.address}: the certificate was replaced"
                         ) from error
                     if not (is_renewed and isinstance(converted, Unauthenticated | Unavailable)):
-                        raise converted from error
+                        try:
+                            raise converted from error
+                        finally:
+                            del converted  # A cycle with the traceback would keep the channel.
         self._redialer.record_response(now())
         try:
             return response_type.FromString(result[0]), result[1]
