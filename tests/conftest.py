@@ -14,7 +14,7 @@ import subprocess
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 from raftalloc.cli import local_cluster
 from raftalloc.config import discovery
@@ -116,9 +116,15 @@ def pytest_configure(config: pytest.Config) -> None:
         settings.load_profile("quick")
 
 
+def _initialize_hypothesis() -> None:
+    """Run one example. The first looks for references to its generator, which `gc.freeze` would hide."""
+    settings(database=None)(given(strategies.none())(lambda _: None))()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the imported modules and collected tests out of every garbage collection."""
+    _initialize_hypothesis()
     with gc_paused():
         result = yield
     gc.freeze()
