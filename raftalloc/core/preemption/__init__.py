@@ -22,6 +22,7 @@ Other causes of preemption:
 
     for_reservation  a reservation that was booked over running work
     imposed_ends     a reservation that work without a duration was granted in front of (`extensions`)
+    substitutes      the same reservation, if such work has a higher priority and can then stay
     over_quota       a quota that stays above its limits
     over_budget      an exhausted budget
 

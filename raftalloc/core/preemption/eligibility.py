@@ -30,7 +30,7 @@ from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.allocations.table import ColumnName, Part
 from raftalloc.core.state.root import State
 
-_EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")
+EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")
 """An allocation is not preemptible on its own if any of these is nonzero."""
 
 
@@ -91,7 +91,7 @@ def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
     Too young means within the minimum run time, which `any_age` ignores.
     """
     mask = is_running(state)
-    for name in _EXEMPTING_COLUMNS:
+    for name in EXEMPTING_COLUMNS:
         mask &= column(state, name) == 0
     if not any_age:
         mask &= is_old_enough(state)
@@ -100,7 +100,7 @@ def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
 
 def is_row_preemptible(state: State, row: int) -> bool:
     """Return one element of `is_preemptible`, at any age, for a live allocation."""
-    return not any(state.allocations.get(row, name) for name in ("preempt_ms", *_EXEMPTING_COLUMNS))
+    return not any(state.allocations.get(row, name) for name in ("preempt_ms", *EXEMPTING_COLUMNS))
 
 
 def is_candidate(state: State, *, any_age: bool = False) -> Mask:

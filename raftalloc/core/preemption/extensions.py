@@ -39,6 +39,15 @@ class Limit(NamedTuple):
 UNLIMITED: Final = Limit(FOREVER_MS)
 
 
+class Shortage(NamedTuple):
+    """The `Booking.slot` that limits an extension, on either a fleet row or a quota row."""
+
+    limit: Limit
+    slot: int
+    supplier: int = -1
+    quota: int = -1
+
+
 class _Use(NamedTuple):
     """An allocation's amount of one `Booking.slot` on a fleet row."""
 
@@ -63,15 +72,27 @@ class ExtensionTrial:
 
     def extend(self, row: int, ceiling_ms: int) -> Limit:
         """Extend an allocation as far as reservations allow, up to `ceiling_ms`."""
+        shortage = self.shortage(row, ceiling_ms)
+        limit = shortage.limit if shortage else Limit(ceiling_ms)
+        self._take(row, self._from_ms(row), limit.until_ms, +1)
+        return limit
+
+    def shortage(self, row: int, until_ms: int) -> Shortage | None:
+        """Return the earliest shortage that keeps an allocation from running until a time."""
         work.spend(40)
         from_ms = self._from_ms(row)
-        limit = Limit(ceiling_ms)
-        for use in self._uses(row):
-            limit = self._capacity_limit(use, from_ms, limit.until_ms) or limit
-        for kind, amount in self._charges(row):
-            limit = self._quota_limit(row, kind, amount, from_ms, limit.until_ms) or limit
-        self._take(row, from_ms, limit.until_ms, +1)
-        return limit
+        searches = [partial(self._capacity_shortage, use) for use in self._uses(row)]
+        searches += [partial(self._quota_shortage, row, *part) for part in self._charges(row)]
+        earliest = None
+        for search in searches:
+            if shortage := search(from_ms, until_ms):
+                earliest = shortage
+                until_ms = shortage.limit.until_ms
+        return earliest
+
+    def end_early(self, row: int, at_ms: int, sign: int) -> None:
+        """Count an allocation that has no extension as gone from a time on (+1), or undo that (-1)."""
+        self._take(row, at_ms, self._state.allocations.get(row, "ends_ms") or FOREVER_MS, -sign)
 
     def shorten(self, row: int, old: Limit, new: Limit) -> None:
         """Undo the part of an extension that lies beyond a new limit."""
@@ -125,17 +146,17 @@ class ExtensionTrial:
         bookings, (times, free, device_free) = self._suppliers[use.supplier]
         return bookings, times, free[:, use.slot] if use.slot >= 0 else device_free[:, ~use.slot]
 
-    def _capacity_limit(self, use: _Use, from_ms: int, until_ms: int) -> Limit | None:
+    def _capacity_shortage(self, use: _Use, from_ms: int, until_ms: int) -> Shortage | None:
         bookings, times, spare = self._spare(use)
         is_short = (spare < use.amount) & _within(times, from_ms, until_ms)
         for at_ms in work.counted(times[is_short].tolist(), 5):
             if needed_by := _latest_active(bookings.where(bookings.slot == use.slot), at_ms):
-                return Limit(at_ms, needed_by)
+                return Shortage(Limit(at_ms, needed_by), use.slot, supplier=use.supplier)
         return None
 
-    def _quota_limit(
+    def _quota_shortage(
         self, row: int, kind: int, amount: int, from_ms: int, until_ms: int
-    ) -> Limit | None:
+    ) -> Shortage | None:
         state = self._state
         quota = state.allocations.get(row, "quota")
         charge = checks.Charge(state.quotas.names[quota], "", ((kind, amount),), 1, 0)
@@ -147,7 +168,7 @@ class ExtensionTrial:
                 if rule.free >= amount or rule.rule == checks.AGENT:
                     continue
                 if needed_by := _latest_active(self._quota_bookings(rule.row, kind), at_ms):
-                    return Limit(at_ms, needed_by)
+                    return Shortage(Limit(at_ms, needed_by), kind, quota=rule.row)
         return None
 
     def _usage_at(self, at_ms: int, quota: int, kind: int) -> int:

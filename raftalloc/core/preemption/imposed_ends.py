@@ -2,7 +2,8 @@
 
 An imposed end is only the latest forecast of when a reservation needs an allocation's place. A review
 moves it to the first time at which one still does, or lifts it. If that time is at most a grace period
-away, the allocation gets a preemption notice, whatever its priority and the preemption setting.
+away, the allocation gets a preemption notice, whatever the preemption setting, unless `substitutes`
+of a lower priority end in its place.
 
 A review runs when a reservation gives up capacity, one grace period before a reservation starts, and
 again just before the start. Allocations are extended in reverse victim order, so if only some of them must
@@ -12,6 +13,7 @@ reviewed too, and then gets a whole grace period.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Iterator
 
 import numpy as np
@@ -22,6 +24,7 @@ from raftalloc.core.model.events import Event, Renewed
 from raftalloc.core.preemption.eligibility import Gang, Gangs, column, in_victim_order
 from raftalloc.core.preemption.extensions import UNLIMITED, ExtensionTrial, Limit
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.preemption.substitutes import Substitutes, notice_deadline_ms
 from raftalloc.core.scheduler.capacity_waits.replacements import load_saved_request
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
@@ -31,7 +34,12 @@ def review(state: State) -> Iterator[Event]:
     """Review the ends within `Reservations.changed_window`, and those that are near."""
     rows = _select_rows(state)
     if len(rows):
-        for row, limit in _find_limits(state, rows).items():
+        trial = ExtensionTrial(state, rows)
+        substitutes = Substitutes(state, trial)
+        limits = _find_limits(state, rows, trial, substitutes)
+        for row, limit in substitutes.limits.items():
+            yield from _impose_end(state, row, limit)
+        for row, limit in limits.items():
             yield from _follow(state, row, limit)
     # It is derived, so it may be cleared outside `evolve`.
     state.reservations.changed_window = None
@@ -62,26 +70,46 @@ def _select_rows(state: State) -> Column:
     return protected_first
 
 
-def _find_limits(state: State, rows: Column) -> dict[int, Limit]:
+def _find_limits(
+    state: State, rows: Column, trial: ExtensionTrial, substitutes: Substitutes
+) -> dict[int, Limit]:
     """Decide how long each allocation can run. The members of a gang are decided together."""
-    trial = ExtensionTrial(state, rows)
     gangs = Gangs(state, column(state, "id") > 0)
     units: dict[Gang | int, list[int]] = {}
     for row in work.counted(rows.tolist(), 3):
         units.setdefault(gangs.of(row) or row, []).append(row)
     limits: dict[int, Limit] = {}
-    for unit, members in units.items():
+    decided = ChainMap(limits, substitutes.limits)
+    for unit, reviewed in units.items():
+        members = [row for row in reviewed if row not in substitutes.limits]
+        if any(state.allocations.get(row, "ends_ms") <= state.grace_end_ms for row in members):
+            ceilings_ms = {row: _ceiling_ms(state, row, limits) for row in members}
+            substitutes.make_room(ceilings_ms, len(reviewed) - _spare_members(unit))
         for row in members:
             limits[row] = trial.extend(row, _ceiling_ms(state, row, limits))
         if isinstance(unit, Gang):
             # The gang lasts until fewer than its minimum of members are left.
-            by_end = sorted((limits.get(row, UNLIMITED) for row in unit.rows), reverse=True)
+            by_end = sorted((decided.get(row, UNLIMITED) for row in unit.rows), reverse=True)
             last = by_end[min(unit.minimum, len(by_end)) - 1]
             for row in members:
                 if last.reservation_id and last.until_ms < limits[row].until_ms:
                     trial.shorten(row, limits[row], last)
                     limits[row] = last
     return limits
+
+
+def _spare_members(unit: Gang | int) -> int:
+    """Return how many members can end without ending the others."""
+    return max(len(unit.rows) - unit.minimum, 0) if isinstance(unit, Gang) else 0
+
+
+def _impose_end(state: State, row: int, limit: Limit) -> Iterator[Event]:
+    """Notify a substitute, and bring its end forward to its deadline, which makes that end imposed."""
+    get = state.allocations.get
+    end_ms = get(row, "preempt_ms") or notice_deadline_ms(state, limit)
+    if not get(row, "preempt_ms"):
+        yield build_preempting_event(state, row, limit.reservation_id, end_ms)
+    yield Renewed(get(row, "id"), min(get(row, "expires_ms"), end_ms), end_ms)
 
 
 def own_end_ms(state: State, row: int) -> int:
@@ -111,7 +139,7 @@ def _follow(state: State, row: int, limit: Limit) -> Iterator[Event]:
     has_notice = has_reservation_notice(state, row)
     end_ms = limit.until_ms
     if is_due and not get(row, "preempt_ms"):
-        end_ms = end_ms if end_ms > state.now_ms else state.grace_end_ms
+        end_ms = notice_deadline_ms(state, limit)
         yield build_preempting_event(state, row, limit.reservation_id, end_ms)
     elif is_due:
         end_ms = max(end_ms, get(row, "preempt_ms"))

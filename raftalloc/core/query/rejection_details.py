@@ -23,6 +23,8 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import compile_reserved
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
+from raftalloc.core.query.budget_renewal import with_renewal
+from raftalloc.core.query.late_reservations import find_keeper, find_late
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.own_reservations import find_drawable
 from raftalloc.core.query.unready_nodes import (
@@ -30,7 +32,7 @@ from raftalloc.core.query.unready_nodes import (
     unready_for_request,
     unready_for_reservation,
 )
-from raftalloc.core.quota import durations
+from raftalloc.core.quota import checks, durations
 from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
@@ -53,10 +55,15 @@ def add_rejection_details(
     if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
         rejection = _with_tentative(state, command, envelope.origin.principal, rejection)
+    if rejection.code == rejections.BUDGET_EXCEEDED:
+        spender = getattr(command, "caller", command)
+        return with_renewal(state, spender, envelope.origin.principal, rejection)
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)
     if rejection.code == rejections.QUOTA_EXCEEDED and isinstance(command, Allocate):
         rejection = _with_reservation(state, command, envelope.origin.principal, rejection)
+    if state.reservations.at_risk and isinstance(command, Allocate):
+        rejection = _with_late(state, command, envelope.origin, rejection)
     if rejection.code == rejections.QUOTA_EXCEEDED and state.fleet.lost_ms:
         tenant = tenant_of(state, envelope.origin.principal, getattr(command, "agent_type", ""))
         return _with_lost_nodes(state, Agent(getattr(command, "agent_id", ""), tenant), rejection)
@@ -147,7 +154,7 @@ def _with_reservation(
     """Name the earliest reservation that the caller may use, and whose quota the request lacks."""
     if command.reservation_id or command.reservation:
         return rejection
-    kind = next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
+    kind = _kind_of(rejection)
     asked = rejection.number(f"asked.{kind}")
     excess = asked + rejection.number(f"used.{kind}") - rejection.number(f"limit.{kind}")
     end_ms = state.now_ms + command.duration_ms if command.duration_ms else FOREVER_MS
@@ -172,8 +179,25 @@ def _with_reservation(
     return rejection
 
 
+def _kind_of(rejection: Rejection) -> str:
+    return next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
+
+
+def _with_late(state: State, command: Allocate, origin: Origin, rejection: Rejection) -> Rejection:
+    """Name the late reservation that the request draws from, or that keeps its quota."""
+    if rejection.code == rejections.RESERVATION_NOT_OPEN:
+        return replace(rejection, late=find_late(state, int(rejection.subject)))
+    if rejection.code != rejections.QUOTA_EXCEEDED or rejection.reserved:
+        return rejection
+    rule = checks.AGENT if rejection.field.startswith("agent_id") else checks.LIMIT
+    queued = to_queued(state, command, origin)
+    return replace(
+        rejection, late=find_keeper(state, queued, rejection.subject, _kind_of(rejection), rule)
+    )
+
+
 def _with_lost_nodes(state: State, caller: Agent, rejection: Rejection) -> Rejection:
-    kind = next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
+    kind = _kind_of(rejection)
     agent = caller if rejection.field.startswith("agent_id") else None
     nodes = [node for node, _ in usage_on_lost_nodes(state, rejection.subject, kind, agent)]
     if not nodes:

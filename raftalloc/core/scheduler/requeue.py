@@ -26,6 +26,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
+from raftalloc.core.preemption.eligibility import in_same_gangs
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
@@ -74,6 +75,8 @@ def _members_to_requeue(state: State, row: int) -> int:
         return 1
     # The saved request (`wish`) names the gang, so its members share one string ID.
     members = np.flatnonzero(columns["wish"] == saved_id)
+    if state.rules.lowest_priority_ends:  # A substitute's also has its own end.
+        members = np.flatnonzero(in_same_gangs(state, [saved_id]))
     # `preempt_ms` is the deadline of a victim, and 0 for a member that keeps running.
     if not columns["preempt_ms"][members].all():
         return 1

@@ -379,7 +379,7 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
 def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
     """Convert a blocker and add a readable message."""
     message = _describe_blocker(record)
-    if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
+    if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS) and not record.message:
         message += " for this agent"
     return allocator_pb2.Blocker(
         code=record.code,
@@ -408,6 +408,8 @@ def _describe_blocker(record: records.Blocker) -> str:
         return f"{describe_unready(nodes)}: {suggest_return(nodes)}"
     if record.code == NODE_LOST:
         return f"allocations on lost node {subject} keep their quota and provider capacity until they end"
+    if record.code == rejections.RESERVATION_NOT_OPEN:
+        return f"reservation {subject} is not open"
     if record.code == rejections.RESERVATION_AT_RISK:
         return f"{subject} cannot serve the reservation at present"
     if record.code == explain_preemption.PREEMPTION:

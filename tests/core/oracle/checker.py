@@ -105,6 +105,10 @@ class Oracle:
                 envelope.command, commands.CancelReservation
             ):
                 assert event.ends_ms == world.live[event.allocation_id].preempt_ms
+            case events.Renewed() if world.is_substitute(world.live[event.allocation_id], event):
+                live = world.live[event.allocation_id]
+                assert preemption.is_outranked_by_due_work(world, live)
+                assert event.expires_ms == min(live.expires_ms, event.ends_ms)
             case events.Renewed():
                 live = world.live[event.allocation_id]
                 assert event.expires_ms >= live.expires_ms, "a renewal shortened a lease"

@@ -69,7 +69,9 @@ def check_victim(world: World, event: events.Preempting, command=None) -> None:
     else:
         assert settings.preemption == commands.LOWER_PRIORITY
     if reservation:
-        assert live.grant.priority < reservation.made.priority
+        if live.grant.priority >= reservation.made.priority:
+            assert is_outranked_by_due_work(world, live)
+            assert live.since_ms + settings.min_run_ms <= world.now_ms
         assert event.deadline_ms in (reservation.made.start_ms, world.now_ms + settings.grace_ms)
     elif event.preemptor and not live.preempt_ms:
         assert event.deadline_ms == world.now_ms + settings.grace_ms
@@ -80,6 +82,17 @@ def check_victim(world: World, event: events.Preempting, command=None) -> None:
             claims = {wait.claim_id: wait for wait in world.waits.values()}
             preemptor = claims.get(event.preemptor) or world.waiting[event.preemptor].queued
             assert live.grant.priority < preemptor.priority
+
+
+def is_outranked_by_due_work(world: World, victim: Live) -> bool:
+    """Return whether a higher priority is due the notice of its imposed end."""
+    return any(
+        live.has_imposed_end
+        and not live.preempt_ms
+        and live.ends_ms <= world.now_ms + world.queue.grace_ms
+        and live.grant.priority > victim.grant.priority
+        for live in world.live.values()
+    )
 
 
 def _check_drain_notice(world: World, live: Live, event: events.Preempting, command) -> None:

@@ -251,6 +251,12 @@ class World(Limits, QueueOrder, NodeLoad):
         shared = [p for p in parts(original.grant) if is_cluster_wide(p[1])] if original else ()
         return [part for part in parts(live.grant) if part not in shared]
 
+    def is_substitute(self, live: Live, event: events.Renewed) -> bool:
+        """Return whether the event brings a victim's end forward to the deadline of a reservation."""
+        is_earlier = not live.ends_ms or event.ends_ms < live.ends_ms
+        is_victim = live.preemptor in self.reservations and not live.grant.reservation_id
+        return is_victim and is_earlier and event.ends_ms == live.preempt_ms
+
     def draws(self, reservation: Reservation) -> list[Live]:
         reservation_id = reservation.made.reservation_id
         return [live for live in self.live.values() if live.grant.reservation_id == reservation_id]
@@ -539,6 +545,13 @@ class World(Limits, QueueOrder, NodeLoad):
                 self.apply_order_event(event)
             case events.Renewed():
                 live = self.live[event.allocation_id]
+                if self.is_substitute(live, event) and not live.has_imposed_end:
+                    wish = replace(live.grant.wish, end_ms=live.ends_ms)
+                    live.grant = replace(
+                        live.grant, end_imposed=True, wish=wish, ends_ms=event.ends_ms
+                    )
+                elif event.ends_ms == live.grant.wish.end_ms > live.ends_ms and not live.preempt_ms:
+                    live.grant = replace(live.grant, end_imposed=False)
                 live.expires_ms, live.ends_ms = event.expires_ms, event.ends_ms
             case events.Detached():
                 live = self.live[event.allocation_id]

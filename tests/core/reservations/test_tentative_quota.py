@@ -10,6 +10,8 @@ from raftalloc.core.model.commands import (
     LOW,
     LOWER_PRIORITY,
     NO_PREEMPTION,
+    CommandEnvelope,
+    Origin,
     SetQueue,
     SetQuota,
 )
@@ -24,7 +26,9 @@ from raftalloc.core.model.events import (
     ReservationOpened,
 )
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.model.rejections import QUOTA_EXCEEDED
+from raftalloc.core.model.rejections import QUOTA_EXCEEDED, describe
+from raftalloc.core.query.rejection_details import add_rejection_details
+from raftalloc.server.convert import explain
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tools.support.choices import SeededRandom
@@ -229,3 +233,60 @@ def test_two_bookings_notify_their_victims_together():
     harness.submit(SetQueue(preemption=LOWER_PRIORITY))
     harness.advance_to(HOUR)
     assert len(harness.events(ReservationOpened)) == 2
+
+
+NAMED = replace(BOOKING, name="nightly")
+AGENT_LIMIT = quota_with("a", agent_limits=(("cpu", 2),))
+
+
+def half_freed(limit, **options):
+    """Return a late booking of two cores, of which one has been freed."""
+    harness = Harness(node("n", cpu=8), limit, allocate("a", cpu=1, count=2), NAMED, **options)
+    harness.advance_to(HOUR + MINUTE)
+    harness.release(1)
+    return harness
+
+
+@pytest.mark.parametrize(
+    ("limit", "rules", "opened"), [(LIMIT, 8, 1), (AGENT_LIMIT, 8, 1), (AGENT_LIMIT, 7, 0)]
+)
+def test_late_booking_keeps_freed_quota_from_a_backlog(limit, rules, opened):
+    harness = half_freed(limit, rules=rules)
+    harness.submit(allocate("a", cpu=1, count=5, wait_ms=DAY))
+    harness.release(2)
+    assert len(harness.events(ReservationOpened)) == opened
+
+
+@pytest.mark.parametrize("limit", [LIMIT, AGENT_LIMIT])
+def test_shortened_late_booking_frees_its_quota_at_the_new_end(limit):
+    harness = half_freed(limit)
+    harness.submit(allocate("a", cpu=1, wait_ms=DAY))
+    assert harness.submit(replace(NAMED, duration_ms=5 * MINUTE)).rejection is None
+    assert len(harness.live_grants()) == 1
+    harness.advance_to(HOUR + 5 * MINUTE)
+    assert len(harness.live_grants()) == 2
+
+
+def test_late_booking_opens_once_it_is_small_enough():
+    harness = half_freed(LIMIT)
+    harness.submit(replace(NAMED, demand=(("cpu", 1),)))
+    assert len(harness.events(ReservationOpened)) == 1
+
+
+@pytest.mark.parametrize(("rules", "duration_ms"), [(7, 5 * MINUTE), (8, DAY)])
+def test_late_booking_cannot_grow_nor_change_under_rules_7(rules, duration_ms):
+    outcome = half_freed(LIMIT, rules=rules).submit(replace(NAMED, duration_ms=duration_ms))
+    assert code_of(outcome) == QUOTA_EXCEEDED
+
+
+@pytest.mark.parametrize("limit", [LIMIT, AGENT_LIMIT])
+@pytest.mark.parametrize("reservation", ["", "nightly"])
+def test_messages_name_the_late_booking_and_its_quota(limit, reservation):
+    harness = half_freed(limit)
+    command = allocate("a", cpu=1, reservation=reservation)
+    rejection = harness.submit(command).rejection
+    rejection = add_rejection_details(harness.state, CommandEnvelope(command, Origin()), rejection)
+    assert (rejection.late.name, rejection.late.quota) == ("nightly", "a")
+    assert "nightly" in describe(rejection)
+    blockers = explain.for_request(harness.state, command, "local", 0).blockers
+    assert any("nightly" in each.message for each in blockers)

@@ -67,15 +67,20 @@ def applies(state: State, old: Reserve, new: Reserve, group: list[Reservation]) 
     """Return whether two definitions of a booked single window differ only in size and end."""
     if not (state.rules.bookings_change_in_place and group) or old.cron or old.trigger:
         return False
-    if not all(all(reservation.event.suppliers) for reservation in group):
+    is_late = _is_late(state, group)
+    if not (is_late or all(all(reservation.event.suppliers) for reservation in group)):
         return False
-    if group[0].open:
+    if group[0].open or is_late:
         keeps_start = new.start_ms <= state.now_ms + NOW_MS
     else:
         keeps_start = new.start_ms == group[0].event.start_ms and not new.earliest
     if count_draws(state, group):  # Another process may make the change.
         old = replace(old, agent_id=new.agent_id, workflow_id=new.workflow_id)
     return keeps_start and _settings(state, old) == _settings(state, new)
+
+
+def _is_late(state: State, group: list[Reservation]) -> bool:
+    return state.rules.late_bookings_shorten and state.reservations.is_late(group[0], state.now_ms)
 
 
 def _settings(state: State, command: Reserve) -> tuple[Reserve, bool, bool, bool]:
@@ -100,6 +105,8 @@ def plan_change(
 ) -> Change | Rejection:
     """Plan the change on free capacity, or else on that of the work which it may preempt."""
     count = len(group) if command.nodes == ALL_NODES else command.nodes
+    if _is_late(state, group):
+        return _shrink_late(command, group, count, end_ms)
     drawn_first = sorted(group, key=lambda reservation: not count_draws(state, [reservation]))
     kept = drawn_first[:count]
     dropped = drawn_first[count:]
@@ -116,6 +123,28 @@ def plan_change(
     if isinstance(change, Rejection):
         return change
     return search.check_quota(group, change) or replace(change, dropped=dropped)
+
+
+def _shrink_late(
+    command: Reserve, group: list[Reservation], count: int, end_ms: int
+) -> Change | Rejection:
+    """Plan a change that adds nothing to a late reservation. It keeps its turn, and still has no suppliers."""
+    if count > len(group) or end_ms > group[0].until_ms:
+        return _shortage("quota", "")
+    stored_end_ms = 0 if end_ms == FOREVER_MS else end_ms
+    changes = []
+    for reservation in work.counted(group[:count]):
+        booking = reservation.event
+        demand = command.demand or booking.demand
+        if Counter(dict(demand)) - Counter(dict(booking.demand)):
+            return _shortage("quota", "")
+        suppliers = ("",) * len(demand)
+        changes.append(
+            ReservationChanged(
+                booking.reservation_id, demand, suppliers, (), stored_end_ms, booking.demand
+            )
+        )
+    return Change(changes, group[count:], Plan(group[0].event.start_ms, end_ms, []))
 
 
 def _covers_draws(state: State, command: Reserve, reservation: Reservation) -> bool:

@@ -21,7 +21,12 @@ from raftalloc.core.model.rejections.codes import (
     UNSATISFIABLE,
     WRONG_SCOPE,
 )
-from raftalloc.core.model.rejections.record import NUMBER_MAX, Rejection, UnreadyNode
+from raftalloc.core.model.rejections.record import (
+    NUMBER_MAX,
+    LateReservation,
+    Rejection,
+    UnreadyNode,
+)
 from raftalloc.core.model.rejections.spec import (
     COMPACTED,
     COMPACTED_LIVE,
@@ -97,6 +102,10 @@ def describe(rejection: Rejection) -> str:
         template = template.replace(" in use", " in use or reserved")
         held = "quota" if rejection.code == QUOTA_EXCEEDED else "capacity"
         template += f"; reservation {reserved.reservation_id}{{name}} holds this {held} {since}"
+    if rejection.late:
+        values["late"] = describe_late(rejection.late)
+        usage = template.replace(" in use", " in use or reserved")
+        template = usage + "; {late}" if rejection.code == QUOTA_EXCEEDED else "{late}"
     if rejection.fits_tentatively:
         template += "; running work without a duration may still hold it then"
     if rejection.unready:
@@ -107,6 +116,15 @@ def describe(rejection: Rejection) -> str:
     if (renews_ms := rejection.number(RENEWS_AT)) and not _exceeds_whole_budget(rejection):
         template += f"; it renews at {format_utc(renews_ms)}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
+
+
+def describe_late(late: LateReservation) -> str:
+    name = f" ({late.name})" if late.name else ""
+    limit = "the per-agent limit of quota" if late.is_per_agent else "quota"
+    return (
+        f"reservation {late.reservation_id}{name} has not opened: it waits for running work "
+        f"under {limit} {late.quota}, and keeps what is freed"
+    )
 
 
 def _describe_free(rejection: Rejection, values: _Placeholders) -> str:

@@ -32,6 +32,16 @@ class ReservedQuota:
     start_ms: int
 
 
+@dataclass(frozen=True, slots=True)
+class LateReservation:
+    """A tentative reservation whose window has begun, and the quota that it awaits."""
+
+    reservation_id: int
+    name: str
+    quota: str
+    is_per_agent: bool
+
+
 @fast_init
 @dataclass(frozen=True, slots=True)
 class Rejection:
@@ -39,8 +49,8 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved`, `fits_tentatively` and `capacity` (the eligible total of the short kind) are added to
-    replies and never stored.
+    `unready`, `reserved`, `late`, `fits_tentatively` and `capacity` (the eligible total of the short kind) are
+    added to replies and never stored.
     `blocker` is only passed on to the `Refused` event.
     """
 
@@ -54,6 +64,7 @@ class Rejection:
     reserved: ReservedQuota | None = dataclasses.field(default=None, repr=False)
     fits_tentatively: bool = dataclasses.field(default=False, repr=False)
     capacity: int = dataclasses.field(default=0, compare=False, repr=False)
+    late: LateReservation | None = dataclasses.field(default=None, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""

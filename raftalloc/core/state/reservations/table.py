@@ -322,6 +322,11 @@ class Reservations:
         booking = reservation.event
         return booking.start_ms <= now_ms and self.awaits_quota(booking.reservation_id)
 
+    def late_ids(self, now_ms: int) -> list[int]:
+        """Return the sorted IDs of the late reservations."""
+        at_risk = work.counted(self.at_risk, 1)
+        return sorted(each for each in at_risk if self.is_late(self.by_id[each], now_ms))
+
     def yielding_quota_to(self, reservation: Reservation) -> list[int]:
         """Return the IDs of the reservations that await quota, and get it only after this one."""
         has_quota = not self.awaits_quota(reservation.event.reservation_id)

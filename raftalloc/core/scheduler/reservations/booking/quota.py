@@ -73,6 +73,13 @@ def check_window_quota(
 
 def fits_quota(state: State, reservation: Reservation, victims: Sequence[int] = ()) -> bool:
     """Return whether all nodes of an unopened reservation fit its quotas, if only `victims` end early."""
+    return check_booked_quota(state, reservation, victims) is None
+
+
+def check_booked_quota(
+    state: State, reservation: Reservation, victims: Sequence[int] = ()
+) -> Rejection | None:
+    """Return the reason why `fits_quota` is false. Its subject is the quota."""
     booking = reservation.event
     window = max(booking.start_ms, state.now_ms), reservation.until_ms
     bookings = state.reservations.bookings
@@ -89,7 +96,7 @@ def fits_quota(state: State, reservation: Reservation, victims: Sequence[int] = 
     parts = tuple((column, 0) for column in columns)
     tenant = tenant_of(state, booking.principal, booking.agent_type)
     ended = np.array(victims, np.int64)
-    return check_window_quota(state, booking, tenant, parts, window, ended, cancelled) is None
+    return check_window_quota(state, booking, tenant, parts, window, ended, cancelled)
 
 
 def _peak_booked(

@@ -399,7 +399,7 @@ def _check_agent_limits(
     models = state.booked_models(reservation) if demand.gpu and booking.devices else ()
     # A per-agent limit also counts the agent's upcoming reservations of a higher priority than the
     # charge, which would preempt it (`checks.booked_during`). None preempts a draw, so pass `CRITICAL`,
-    # for which none is counted.
+    # for which only the late ones are counted.
     charge = checks.Charge(
         queued.agent_type,
         queued.agent_id,
