@@ -1,7 +1,10 @@
 """The examples of docs/concepts/throttling.md."""
 
+import pytest
+
 from raftalloc.core.model.throttling.throttle import LimitSpec
 from raftalloc.core.throttle import fallback
+from tests.core.fairness.limiters import Contest, Team
 from tests.core.support.commands import quota
 from tests.core.support.harness import MINUTE, SECOND
 from tests.core.throttle.harness import ThrottleHarness, caller, rate
@@ -28,6 +31,20 @@ def test_call_counts_against_its_team_and_the_provider():
     harness.set(rate(4), scope="quota:risk")
     assert harness.exhaust(caller("risk-0", "risk")) == 4
     assert harness.exhaust(caller("audit-0", "audit")) == 6
+
+
+def test_teams_share_a_rate_by_weight():
+    """`risk` has weight 4 and one agent, and `audit` has weight 1 and 12 agents. Of 10 calls a second,
+    they get 8 and 2.
+    """
+    contest = Contest([Team("risk", weight=4), Team("audit", agents=12)], requests="10/s")
+    assert contest.held("requests", 5) == pytest.approx({"risk": 8, "audit": 2}, abs=0.5)
+
+
+def test_long_calls_hold_no_more_slots():
+    """Two equal teams share 2 slots. Each holds one, even if one team's calls take ten times as long."""
+    contest = Contest([Team("short"), Team("long", call_s=5)], concurrency=2)
+    assert contest.held("concurrency", 15) == pytest.approx({"short": 1, "long": 1}, abs=0.1)
 
 
 def test_fallback_is_taken_out_of_the_limit():

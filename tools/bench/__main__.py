@@ -51,7 +51,7 @@ from tools.bench.replica import (
 from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, quality
 from tools.bench.support.children import ChildFailed
-from tools.bench.throttling import proxy, throttle
+from tools.bench.throttling import proxy, throttle, waiters
 from tools.support.reporting import say, write
 
 if TYPE_CHECKING:
@@ -94,6 +94,7 @@ BENCHES: Final[dict[str, Bench]] = {
         audit,
         reservations,
         throttle,
+        waiters,
         proxy,
         security,
         ui,

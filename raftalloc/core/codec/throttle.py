@@ -1,6 +1,6 @@
 """The snapshot section for rate limits: [header, limits, groups of holders] per provider.
 
-Lists of circuits, tallies and traffic follow only if there are any, so older rules keep their bytes.
+Lists of circuits, tallies, traffic and team trees follow only if there are any, so older rules keep their bytes.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from raftalloc.core.state.throttle.limits import (
     Throttle,
     Witness,
 )
+from raftalloc.core.state.throttle.teams import SavedTeam, SavedTree, restore_trees, save_trees
 
 _HOLDERS: Final = Layout(RateDrawn)
 _HOLDERS_PER_STEP: Final = 256
@@ -38,7 +39,7 @@ def encode_throttle(throttle: Throttle, strings: StringTableBuilder) -> Iterator
             (name, each.clock, _trim(each.health)),
             list(each.limits.values()),
             list(each.holders.values()),
-            _capture_circuits(each),
+            _capture_tables(each),
         )
         for name, each in throttle.providers.items()
     ]
@@ -65,7 +66,7 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
     throttle = Throttle()
     for (name, clock, health), limits, groups, *tables in packed:
         provider = throttle.providers[name] = Provider(name, _unpack_health(health), clock)
-        circuits, tallies, traffic = (*tables, (), (), ())[:3]
+        circuits, tallies, traffic, trees = (*tables, (), (), (), ())[:4]
         for key, seconds in traffic:
             provider.traffic[Circuit(*key)] = tuple(map(tuple, seconds))
         provider.circuits = {Circuit(*key): _unpack_health(each) for key, each in circuits}
@@ -78,17 +79,32 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
         for count, *columns in groups:
             for record in _HOLDERS.unpack(columns, strings, count):
                 throttle.put_holder(record)
+        provider.trees = restore_trees(map(_unpack_tree, trees), provider.holders.values())
     return throttle
 
 
-def _capture_circuits(provider: Provider) -> list[Sequence[object]]:
+def _capture_tables(provider: Provider) -> list[Sequence[object]]:
     tables: list[Sequence[object]] = [
         [(key, _without_empty_pace(each)) for key, each in provider.circuits.items()],
         list(provider.tallies.items()),
     ]
-    if provider.traffic:
+    if provider.traffic or provider.trees:
         tables.append(list(provider.traffic.items()))
+    if provider.trees:
+        tables.append(list(map(_pack_tree, save_trees(provider.trees))))
     return tables if any(tables) else []
+
+
+def _pack_tree(tree: SavedTree) -> Sequence[object]:
+    """Write the numbers as text, because tags can exceed 64 bits."""
+    scope, rank, teams = tree
+    return scope, rank, [(depth, name, *map(str, numbers)) for depth, name, numbers in teams]
+
+
+def _unpack_tree(packed: Sequence[Any]) -> SavedTree:
+    scope, rank, rows = packed
+    teams = [SavedTeam(depth, name, tuple(map(int, numbers))) for depth, name, *numbers in rows]
+    return scope, rank, teams
 
 
 def _trim(health: Health) -> Sequence[object]:

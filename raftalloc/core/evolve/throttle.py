@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.evolve import circuits
+from raftalloc.core.evolve.team_shares import update_teams
 from raftalloc.core.model.throttling import throttle_events as events
 from raftalloc.core.model.throttling.throttle import (
     AGENT_PREFIX,
@@ -105,6 +106,7 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
         limit = settle_hold(_load(state, provider, scope), previous, None, charged)
         _store(state, provider, limit)
     state.throttle.put_holder(event)
+    update_teams(state, provider, previous, event, is_request=True)
     if state.rules.observed_pace:
         pace.count_calls(provider, previous, event, state.now_ms)
     provider.clock = max(provider.clock, event.clock)
@@ -118,6 +120,7 @@ def _apply_holder_record(state: State, provider: Provider, event: events.RateDra
 
 def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) -> None:
     record = provider.pop_holder(event.holder)
+    update_teams(state, provider, record, None, is_request=False)
     state.throttle.budget_queues.update(record, None)
     state.meters.on_holder_gone((event.name, event.holder), state.now_ms)
     for scope in record.scopes if record.held or record.running else ():
@@ -132,11 +135,11 @@ def _drop_earmark(state: State, provider: Provider, holder: str) -> None:
     """Keep the record for a while, so that a holder that was only slow regains its place."""
     record = provider.holders[holder]
     expires_ms = min(record.expires_ms, state.now_ms + HOLD_MS)
-    state.throttle.put_holder(
-        replace(
-            record, expires_ms=expires_ms, claim=(), claim_depth=0, sleeps_for=(), awaited_budget=""
-        )
+    dropped = replace(
+        record, expires_ms=expires_ms, claim=(), claim_depth=0, sleeps_for=(), awaited_budget=""
     )
+    state.throttle.put_holder(dropped)
+    update_teams(state, provider, record, dropped, is_request=False)
     state.throttle.schedule(expires_ms, RateTimerType.HOLD, join_subject(provider.name, holder))
 
 

@@ -19,7 +19,6 @@ from raftalloc.core.model.throttling.throttle import (
     Throttled,
     describe_limit,
 )
-from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import HEALTHY, Health, Limit, Provider
 from raftalloc.core.throttle import health
@@ -39,6 +38,7 @@ _MESSAGES: Final = {
         "the remaining {dimension} of {name} are reserved for allocations or fallback shares"
     ),
     throttle.PAUSED: "{limit} is paused because it returned a 429 or Retry-After",
+    # The SDK wrapper and the proxy recognize a running probe by "is half-open after".
     throttle.BREAKER_OPEN: "the circuit breaker for {limit} is {breaker} after repeated failures",
     throttle.BILLING: (
         "{limit} is blocked by the billing error {error!r}; "
@@ -207,11 +207,10 @@ def explain(
     funded = FundedCalls(state, route, AcquirePermit(caller, "", cost), principal, now_ms)
     if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
-    in_tenant = tenant_filter(state, principal, route.agent_type)
     throttled = (
         health.check(Membership(state, route, principal), "", now_ms, may_probe=True)
         or funded.blocked
-        or FairQueue(route, limits, "", now_ms, in_tenant=in_tenant)
+        or FairQueue(state, route, limits, "", now_ms, principal=principal)
         .take(cost, cost, wait=False)
         .throttled
     )

@@ -10,6 +10,7 @@ and docs/internals/glossary.md defines the terms.
     callers         the limits that apply to a caller
     buckets         refill and reconfiguration
     fair_queue      who gets scarce tokens
+    team_order      the order of teams in that queue
     sleepers        when a waiting holder should request tokens again
     retries         token requests that need no log entry
     grants          rates reserved for allocations

@@ -49,6 +49,7 @@ from raftalloc.core.model.quotas.periods import COST, TOKENS
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.rejections.codes import RENEWS_AT
+from raftalloc.core.model.resources.sum_kinds import sum_kind_of
 from raftalloc.core.model.scheduling.blockers import BUDGET, Blocker
 from raftalloc.core.model.throttling.throttle import COST_MAX, QUOTA_PREFIX, Throttled
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
@@ -203,7 +204,10 @@ def _check_zero_limit(state: State, meter: CallsBilled) -> Rejection | None:
     quotas = state.quotas
     if meter.allocated:  # The allocation was checked against the quota when it was granted.
         return None
-    for kind in spending.request_kinds(state, meter.name):
+    kinds = list(spending.request_kinds(state, meter.name))
+    if state.kinds.sums:
+        kinds += [sum_kind_of(kind) for kind in kinds]
+    for kind in kinds:
         column = state.kinds.column(kind)
         if column < 0:  # The kind is unknown, so no quota limits it.
             continue

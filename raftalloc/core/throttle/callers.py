@@ -241,6 +241,8 @@ def _agent_scopes(
 
 def _shared_scopes(state: State, provider: Provider, quota: str) -> list[str]:
     """Return the configured scopes of a quota, its ancestors and the provider."""
+    if len(provider.limits) == 1 and provider.spec().rates:  # The usual case needs no search.
+        return [throttle.PROVIDER_SCOPE]
     rows = state.quotas.chain(state.quotas.charged_row(quota))
     chain = (state.quotas.names[row] for row in rows)
     # A deleted quota is not in the chain, but its limit still covers that agent type.

@@ -1,8 +1,8 @@
 """Divide scarce tokens by priority, and max-min fairly within a priority.
 
 This adapts start-time fair queuing to callers that request tokens. The queue is ordered by rank
-(priority) and then by tag: a virtual time that advances with the tokens that a holder receives. The
-provider's clock is the tag that a newcomer gets.
+(priority), then by team (`team_order`), and then by tag: a virtual time that advances with the tokens
+that a holder receives. The team's clock is the tag that a newcomer gets.
 
 A waiter earmarks some tokens, and a caller gets only those that are neither held nor earmarked by
 anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the refill
@@ -39,10 +39,13 @@ from raftalloc.core.model.throttling.throttle import (
     subtract_costs,
 )
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
+from raftalloc.core.state.quotas.tenancy import tenant_filter
+from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Bucket, Limit
 from raftalloc.core.state.throttle.sleepers import awaited_scope, earmarked_scopes
 from raftalloc.core.throttle.buckets import is_pace
-from raftalloc.core.throttle.callers import Route
+from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route
+from raftalloc.core.throttle.team_order import TeamPosition, count_outranked, team_clock
 
 EARMARKS_MAX: Final = 256
 """Places for polling waiters per provider and rank, since a token request visits each. Sleepers need none."""
@@ -69,7 +72,7 @@ class Turn(NamedTuple):
 
     Attributes:
         tag: The holder's new tag.
-        clock: The provider's new clock after a grant, and otherwise 0.
+        clock: The team's new clock after a grant, and otherwise 0.
         throttled: Why nothing was granted, if so.
         sleeps: Whether the holder waits for a wake-up instead of polling.
     """
@@ -108,24 +111,25 @@ class _Supply(NamedTuple):
 class FairQueue:
     """One holder's view of the queue for its limits. Its *rivals* wait for one of those limits.
 
-    The constructor finds the holder's position, and what those ahead of it leave of each bucket. `take`
-    then decides, without changing any state. The *sharers* are the holder and all of its rivals.
+    The constructor finds the holder's position. `take` then decides from what those ahead of it leave of
+    each bucket, without changing any state. The *sharers* are the holder and all of its rivals.
     """
 
     def __init__(
         self,
+        state: State,
         route: Route,
         limits: Sequence[Limit],
         holder: str,
         now_ms: int,
         tag: int = 0,
         *,
-        in_tenant: Callable[[str], bool] = lambda _: True,
+        principal: str,
+        freed_slots: int = 0,
     ) -> None:
         """Find the holder's position. `tag` is its current one, and is ignored for a new holder.
 
-        `in_tenant` tells whether an agent type is in the holder's tenant. Equal agent IDs in different
-        tenants are different agents.
+        `freed_slots` are those that this token request releases.
         """
         self._route = route
         self._limits = limits
@@ -143,10 +147,21 @@ class FairQueue:
         ]
         self._sharers = 1 + len(self._rivals) + self._sleepers.count_rivals(route.scopes, holder)
         previous = route.provider.holders.get(holder)
-        self._tag = tag if previous else self._first_tag(in_tenant)
+        self._clock = team_clock(route)
+        self._tag = tag if previous else self._first_tag(_namesake_filter(state, route, principal))
         # Holders with an earmark break ties by their IDs. One without an earmark loses all ties.
-        tie_breaker = holder if previous and previous.claim else None
-        self._supplies = self._find_supplies(tie_breaker)
+        self._tie_breaker = holder if previous and previous.claim else None
+        # By depth, for the limits at which other teams wait. At the rest, the holders' tags give the order.
+        self._positions: dict[int, TeamPosition] = {}
+        self._teammates = self._sharers
+        for depth, limit in enumerate(limits, 1):
+            tree = route.provider.trees.get((limit.scope, route.rank))
+            if tree and tree.has_rivals(route.agent_type):
+                self._positions[depth] = TeamPosition(state, route, limit, holder, freed_slots)
+                self._teammates = self._positions[depth].teammates
+        if self._sharers > 1 and route.rank != ALLOCATION_RANK and not self._positions:
+            self._teammates = max(1, self._sharers - count_outranked(route))
+        self._supplies: list[_Supply] = []
         self._has_passed_model = previous is not None and _has_passed_model(previous, route)
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
@@ -154,6 +169,7 @@ class FairQueue:
         # A holder that requests tokens in advance of its calls has no `need`. It asks for one of each dimension.
         least = need or tuple((dimension, 1) for dimension, _ in want)
         amounts = dict(least)
+        self._supplies = self._find_supplies(least)
         shortages: list[tuple[_Supply, int]] = []
         for supply in self._supplies:
             if self._has_passed_model and supply.depth == 1:
@@ -190,16 +206,16 @@ class FairQueue:
         return is_asleep or throttled.retry_after_ms > SLEEP_MS_MIN or not self._has_polling_place
 
     def _grant(self, need: Vector, want: Vector, *, wait: bool) -> Turn:
-        """Grant `need`, and as much of `want` as an equal share of each burst allows."""
+        """Grant `need`, and as much of `want` as the holder's share of each burst allows."""
         sharers = self._sharers
         caps = (
-            (supply.dimension, min(supply.available, supply.bucket.burst // sharers))
+            (supply.dimension, min(supply.available, self._portion(supply, supply.bucket.burst)))
             for supply in self._supplies
         )
         granted = need if want == need else _fit(need, want, caps)
         service = _service_time(self._limits, granted)
-        # The clock advances by the service per sharer, and at least to the tag being served.
-        clock = max(self._route.provider.clock + service // sharers, self._tag)
+        # The clock advances by the service per teammate, and at least to the tag being served.
+        clock = max(self._clock + service // self._teammates, self._tag)
         clock = min(_TAG_MAX, clock)
         # Catching up with the clock keeps an idle holder from saving up credit.
         tag = min(_TAG_MAX, max(self._tag + service, clock))
@@ -227,15 +243,21 @@ class FairQueue:
         return Earmark(cost, depth, self._now_ms + lasts_ms)
 
     def _share(self, need: Vector, want: Vector) -> Vector:
-        """Return the size of an earmark: an equal part of `ROUND_MS` of refill, between `need` and `want`."""
+        """Return the size of an earmark: a share of `ROUND_MS` of refill, between `need` and `want`."""
         caps = []
         for supply in self._supplies:
             bucket = supply.bucket
             round_refill = min(bucket.rate * ROUND_MS // bucket.scale, bucket.burst)
-            caps.append((supply.dimension, round_refill // self._sharers))
+            caps.append((supply.dimension, self._portion(supply, round_refill)))
         return _fit(need, want, caps)
 
-    def _first_tag(self, in_tenant: Callable[[str], bool]) -> int:
+    def _portion(self, supply: _Supply, amount: int) -> int:
+        """Return the holder's share of an amount of one bucket."""
+        if position := self._positions.get(supply.depth):
+            return position.portion(amount, supply.bucket.dimension)
+        return amount // self._teammates
+
+    def _first_tag(self, is_own_type: Callable[[str], bool]) -> int:
         """Start behind the agent's other waiters, so that parallel calls gain no extra share."""
         route = self._route
         own_earmarks = [
@@ -243,58 +265,53 @@ class FairQueue:
             for rival in self._rivals
             if rival.agent == route.agent_id
             and rival.rank == route.rank
-            and in_tenant(rival.agent_type)
+            and is_own_type(rival.agent_type)
         ]
-        sleeper = self._last_own_sleeper(in_tenant)
+        sleeper = self._last_own_sleeper(is_own_type)
         if sleeper and awaited_scope(sleeper) in route.scopes:
             own_earmarks.append((sleeper.tag, sleeper.claim))
         last_tag, last_earmark = max(own_earmarks, default=(0, ()))
         after_last = last_tag + _service_time(self._limits, last_earmark)
-        return min(_TAG_MAX, max(route.provider.clock, after_last))
+        return min(_TAG_MAX, max(self._clock, after_last))
 
-    def _last_own_sleeper(self, in_tenant: Callable[[str], bool]) -> RateDrawn | None:
+    def _last_own_sleeper(self, is_own_type: Callable[[str], bool]) -> RateDrawn | None:
         """Return the agent's sleeping holder of this rank that is furthest back in the queue."""
         places = self._sleepers.by_agent.get((self._route.agent_id, self._route.rank), ())
         for _, _, holder in reversed(places):
             record = self._sleepers.records[holder]
-            if in_tenant(record.agent_type):
+            if is_own_type(record.agent_type):
                 return record
         return None
 
-    def _find_supplies(self, tie_breaker: str | None) -> list[_Supply]:
-        """List the buckets of all limits, narrowest first, with what is held or earmarked of each.
-
-        `tie_breaker` is the holder's ID, or None if it goes behind all others of its rank and tag.
-        """
-        earmarked: dict[tuple[str, str], int] = {}  # By (scope, dimension), for pollers only.
-        for rival in self._rivals:
-            if self._is_ahead(rival, tie_breaker):
-                for scope in earmarked_scopes(rival):
-                    for dimension, amount in rival.claim:
-                        earmarked[scope, dimension] = earmarked.get((scope, dimension), 0) + amount
-        # Sleepers are sorted by (negated rank, tag, holder).
-        if tie_breaker is None:
-            place = (-self._route.rank, self._tag + 1, "")  # Behind every sleeper with this tag.
-        else:
-            place = (-self._route.rank, self._tag, tie_breaker)
+    def _find_supplies(self, need: Vector) -> list[_Supply]:
+        """List the buckets of all limits, narrowest first, with what is held or earmarked of each."""
+        rank = self._route.rank
+        # Without a tie-breaker, the holder goes behind all others with its tag.
+        in_team = (
+            (self._tag + 1, "") if self._tie_breaker is None else (self._tag, self._tie_breaker)
+        )
         supplies = []
         for depth, limit in enumerate(self._limits, 1):
+            if position := self._positions.get(depth):
+                earmarked = position.earmarked_before(in_team, need)
+                place = (-rank, 0, "")  # Only the higher ranks remain to be counted.
+            else:
+                earmarked = {}
+                place = (-rank, *in_team)
+            for rival in self._rivals:
+                is_ahead = (-rival.rank, rival.tag, rival.holder) < place
+                if is_ahead and limit.scope in earmarked_scopes(rival):
+                    for dimension, amount in rival.claim:
+                        earmarked[dimension] = earmarked.get(dimension, 0) + amount
             for bucket in limit.buckets:
                 held = limit.held_in(bucket)
                 dimension = cost_dimension(bucket.dimension)
-                taken = held + earmarked.get((limit.scope, dimension), 0)
+                taken = held + earmarked.get(dimension, 0)
                 taken += self._sleepers.earmarked_before(
                     place, limit.scope, dimension, self._holder
                 )
                 supplies.append(_Supply(depth, bucket, held, taken))
         return supplies
-
-    def _is_ahead(self, rival: RateDrawn, tie_breaker: str | None) -> bool:
-        if rival.rank != self._route.rank:
-            return rival.rank > self._route.rank
-        if rival.tag != self._tag:
-            return rival.tag < self._tag
-        return tie_breaker is None or rival.holder < tie_breaker
 
     def _explain(self, supply: _Supply, amount: int) -> Throttled:
         """Return why a bucket cannot supply `amount` now, and when to retry."""
@@ -312,6 +329,13 @@ class FairQueue:
             reason = throttle.RATE
         wait_ms = min(bucket.wait_ms(supply.taken + amount), DURATION_MS_MAX)
         return Throttled(reason, wait_ms, scope, bucket.dimension)
+
+
+def _namesake_filter(state: State, route: Route, principal: str) -> Callable[[str], bool]:
+    """Return a test for the agent types in which the caller's agent ID means the same agent."""
+    if state.rules.team_limiter_shares and route.rank != ALLOCATION_RANK:
+        return lambda agent_type: agent_type == route.agent_type
+    return tenant_filter(state, principal, route.agent_type)
 
 
 def _has_passed_model(record: RateDrawn, route: Route) -> bool:

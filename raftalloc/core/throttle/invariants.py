@@ -12,6 +12,7 @@ from raftalloc.core.model.throttling.throttle import HALF_OPEN, OPEN, add_costs,
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers
+from raftalloc.core.state.throttle.teams import restore_trees, save_trees
 from raftalloc.core.throttle.buckets import occupied
 
 
@@ -21,7 +22,7 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
     budget_queues = BudgetQueues()
     for name, provider in throttle.providers.items():
         configured += sum(limit.is_configured for limit in provider.limits.values())
-        for check in (_check_holds, _check_limits, _check_health):
+        for check in (_check_holds, _check_teams, _check_limits, _check_health):
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
         for record in provider.holders.values():
             budget_queues.update(None, record)
@@ -66,6 +67,14 @@ def _check_holds(provider: Provider) -> Iterator[str]:
     )
     if provider.pollers != {record.holder: record for record in polling}:
         yield "the index of pollers is out of date"
+
+
+def _check_teams(provider: Provider) -> Iterator[str]:
+    if provider.trees != restore_trees(save_trees(provider.trees), provider.holders.values()):
+        yield "the index of teams is out of date"
+    for tree in provider.trees.values():
+        if not all(team.holders for team in tree.teams.values()):
+            yield f"a team has outlived its holders in scope {tree.scope!r}"
 
 
 def _check_limits(provider: Provider) -> Iterator[str]:

@@ -11,8 +11,12 @@ A holder that went to sleep during a pause, or that waits for a budget, has no e
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
+from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -21,17 +25,43 @@ from raftalloc.core.model.throttling.throttle import DropClaims, Throttled
 from raftalloc.core.model.throttling.throttle_events import ClaimDropped, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider
-from raftalloc.core.state.throttle.sleepers import awaited_scope
+from raftalloc.core.state.throttle.sleepers import Group, awaited_scope, group_of
 from raftalloc.core.throttle import budgets, health
 from raftalloc.core.throttle.billing import new_meter
-from raftalloc.core.throttle.buckets import earliest_ms
+from raftalloc.core.throttle.buckets import current_limit, earliest_ms
 from raftalloc.core.throttle.budget_queue import BudgetQueue
 from raftalloc.core.throttle.callers import check_cost, current_route, recorded_route
 from raftalloc.core.throttle.circuits import Membership
 from raftalloc.core.throttle.fair_queue import GRACE_MS, FairQueue
+from raftalloc.core.throttle.team_order import FRONT_MAX, TeamOrder
 
 DEADLINE_SLACK_MS: Final = 1_000
 """The error allowed in a stored deadline, which includes the time that its token request was in transit."""
+
+
+def in_turn(
+    state: State, provider: Provider, group: Group, now_ms: int, front: int | None = FRONT_MAX
+) -> Iterator[str]:
+    """Yield a group's sleepers in queue order, which is exact for the first `front` waiters of each rank."""
+    scope, dimensions = group
+    places = provider.sleepers.groups[group]
+    start = 0
+    while start < len(places):
+        first = provider.holders[places[start][2]]
+        tree = provider.trees.get((scope, first.rank))
+        seen: dict[str, None] = {}
+        if dimensions and tree and tree.has_rivals(first.agent_type):
+            order = TeamOrder(provider, tree, current_limit(state, provider, scope, now_ms))
+            for record in islice(order.waiters(tree.root), front):
+                work.spend(3)
+                if record.sleeps_for and group_of(record) == group:
+                    seen[record.holder] = None
+                    yield record.holder
+        end = bisect_left(places, (1 - first.rank, 0, ""))
+        for position in range(start, end):
+            if (holder := places[position][2]) not in seen:
+                yield holder
+        start = end
 
 
 def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
@@ -46,7 +76,7 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
         return 0
     # Both are durations. `shortest_wait_ms` is a lower bound, and only tests the deadline. `wait_ms`
     # is the estimate to return.
-    shortest_wait_ms = earliest_ms(limits, need)
+    shortest_wait_ms = earliest_ms(limits, need) if record.deadline_ms else 0
     member = Membership.of(state, route, record)
     # As in a token request, a holder whose probe is still running may not start another.
     if blocked := health.check(member, record.holder, now_ms, may_probe=not record.probe):
@@ -56,7 +86,9 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
         wait_ms = budgets.HELD_POLL_MS if _awaits_same_budget(state, record, now_ms) else 0
     else:
         # Try the token request at the holder's place in the queue (`tag`). The result is not stored.
-        queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
+        queue = FairQueue(
+            state, route, limits, record.holder, now_ms, record.tag, principal=record.principal
+        )
         turn = queue.take(need, need, wait=True, may_sleep=True)
         is_unchanged = turn.sleeps and turn.earmark.depth == record.claim_depth
         wait_ms = turn.throttled.retry_after_ms if turn.throttled and is_unchanged else 0

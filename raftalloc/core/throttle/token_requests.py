@@ -24,7 +24,6 @@ A permit is a holder with sequence number 0. `acquire` admits its call, and `set
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
@@ -45,13 +44,19 @@ from raftalloc.core.model.throttling.throttle import (
     min_costs,
     subtract_costs,
 )
-from raftalloc.core.model.throttling.throttle_events import CallThrottled, HoldExpired, RateDrawn
-from raftalloc.core.state.quotas.tenancy import tenant_filter
+from raftalloc.core.model.throttling.throttle_events import (
+    CallThrottled,
+    HoldExpired,
+    RateDrawn,
+    amended,
+)
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider
+from raftalloc.core.state.throttle.teams import slots_of
 from raftalloc.core.throttle import billing, fallback, health, reports
 from raftalloc.core.throttle.buckets import earliest_ms, renew_hold
 from raftalloc.core.throttle.callers import (
+    ALLOCATION_RANK,
     Route,
     check_cost,
     find_route,
@@ -60,6 +65,7 @@ from raftalloc.core.throttle.callers import (
 )
 from raftalloc.core.throttle.circuits import Membership
 from raftalloc.core.throttle.fair_queue import SLEEP_MS_MIN, FairQueue, Turn, refund_tag
+from raftalloc.core.throttle.team_order import team_clock
 
 
 def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int) -> Decision:
@@ -89,7 +95,7 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
     # `running` is the client's calls in flight, which only a concurrency limit records. `_renew` can
     # lower the count but not raise it, because it does not know the route.
     if command.running and provider.counts_running(route.scopes):
-        renewed = replace(renewed, running=command.running)
+        renewed = amended(renewed, running=command.running)
     # `renewed` is not applied yet, so work out what its settlement leaves of each limit.
     limits = [renew_hold(limit, previous, renewed) for limit in route.limits(state, now_ms)]
     funded = billing.FundedCalls(state, route, command, principal, now_ms)
@@ -98,7 +104,7 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
         return rejection
 
     # Extend.
-    tag = refund_tag(limits, previous, renewed) if previous else renewed.tag
+    tag = refund_tag(limits, previous, renewed) if previous else team_clock(route)
     member = Membership.of(state, route, renewed)
     extended = _extend(renewed, tag, member, limits, command.need, funded, command)
     record = _with_lifetimes(extended, member, limits, command, now_ms)
@@ -134,10 +140,10 @@ def _with_lifetimes(
     """Return the record with the end of any fallback lease, and a later expiry for an idle sleeper."""
     if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
         # The lease outlasts the `FALLBACK_MS` for which the client may use it.
-        record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
+        record = amended(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
     # A sleeper that holds no tokens, slots, probe or budget need not renew, so its record lasts longer.
     if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
-        record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
+        record = amended(record, expires_ms=now_ms + throttle.SLEEP_MS)
     return record
 
 
@@ -209,7 +215,7 @@ def _admitted_permit(record: RateDrawn, route: Route, command: AcquirePermit) ->
     running = 0
     if route.provider.counts_running(route.scopes):
         running = dict(cost).get(throttle.REQUESTS, 0)
-    return replace(record, held=held, charged=charged, used_total=charged, running=running)
+    return amended(record, held=held, charged=charged, used_total=charged, running=running)
 
 
 def _update_queue_place(
@@ -217,9 +223,9 @@ def _update_queue_place(
 ) -> Iterator[RateDrawn | HoldExpired]:
     """Store a throttled permit only while it waits, so that such calls cannot fill the table of holders."""
     if record.sleeps_for:
-        yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
+        yield amended(record, expires_ms=now_ms + throttle.SLEEP_MS)
     elif record.claim or record.awaited_budget:
-        yield replace(record, expires_ms=record.claim_until_ms)
+        yield amended(record, expires_ms=record.claim_until_ms)
     elif previous:  # It no longer waits, so remove the record of its earlier attempt.
         yield HoldExpired(record.name, record.holder)
 
@@ -312,13 +318,14 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         yield record
         return Outcome(DONE)
     used = command.used if command.measured else permit.granted
-    yield replace(
+    yield amended(
         record,
         scopes=permit.scopes,
         charged=subtract_costs(used, permit.used_total),  # Less what its admission charged.
         agent_type=permit.agent_type,
         workflow=permit.workflow,
         model=permit.model,
+        rank=_kept_rank(state, permit),
         metered=permit.metered,
         rate_limited=command.feedback.rate_limited if state.rules.observed_pace else 0,
     )
@@ -379,6 +386,7 @@ def _renew(
         charged=subtract_costs(command.used_total, baseline),
         held=held,
         tag=previous.tag if previous else provider.clock,
+        rank=_kept_rank(state, previous),
         keeps_fallback=command.fallback,
         fresh=previous is None,
         probe=is_probing,
@@ -390,6 +398,13 @@ def _renew(
         running=min(previous.running, command.running) if previous else 0,
         rate_limited=command.feedback.rate_limited if state.rules.observed_pace else 0,
     )
+
+
+def _kept_rank(state: State, previous: RateDrawn | None) -> int:
+    """Return the rank of a record that only settles, so that its use counts where it was granted."""
+    if previous and previous.rank != ALLOCATION_RANK and state.rules.team_limiter_shares:
+        return previous.rank
+    return 0
 
 
 def _extend(
@@ -408,6 +423,10 @@ def _extend(
     """
     route = member.route
     now_ms = limits[0].updated_ms  # The limits have just been refilled.
+    previous = route.provider.holders.get(record.holder)
+    has_moved = previous and (previous.agent_type, previous.rank) != (route.agent_type, route.rank)
+    if has_moved and member.state.rules.team_limiter_shares:
+        tag = team_clock(route)  # A tag means nothing in another team.
     would_probe = bool(member.awaiting_probe(now_ms))
     # A probe must be a real call, not a token request in advance, and a holder runs only one at a time.
     may_probe = bool(need) and not record.probe
@@ -421,8 +440,17 @@ def _extend(
         is_long_wait = awaits_budget or paused_ms > SLEEP_MS_MIN
         turn = Turn(tag, throttled=blocked, sleeps=may_sleep and is_long_wait)
     else:
-        in_tenant = tenant_filter(member.state, record.principal, route.agent_type)
-        queue = FairQueue(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
+        freed_slots = 0 if has_moved else slots_of(previous) - slots_of(record)
+        queue = FairQueue(
+            member.state,
+            route,
+            limits,
+            record.holder,
+            now_ms,
+            tag,
+            principal=record.principal,
+            freed_slots=freed_slots,
+        )
         largest_grant = need if would_probe else want  # A probe is a single call.
         turn = queue.take(need, largest_grant, wait=command.wait, may_sleep=may_sleep)
     soonest_ms = 0  # The shortest possible wait, as a duration.
@@ -433,7 +461,7 @@ def _extend(
         turn = Turn(turn.tag, throttled=turn.throttled)
     throttled = turn.throttled or Throttled(reason="")  # An empty reason means not throttled.
     deadline_ms = now_ms + command.timeout_ms if command.timeout_ms else 0
-    record = replace(
+    record = amended(
         record,
         scopes=route.scopes,
         agent=route.agent_id,

@@ -12,7 +12,7 @@ earmarks of waiters that poll, so their number is capped, and a log entry takes 
 
 from __future__ import annotations
 
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core import work
@@ -20,10 +20,10 @@ from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.throttling import throttle_events as events
 from raftalloc.core.model.throttling.throttle import OPEN, WHOLE_PROVIDER, DropClaims
-from raftalloc.core.state.throttle.sleepers import group_of, place_of
+from raftalloc.core.state.throttle.sleepers import group_of
 from raftalloc.core.throttle.budgets import awaited_holds
 from raftalloc.core.throttle.circuits import quota_chain
-from raftalloc.core.throttle.sleepers import sleep_ms
+from raftalloc.core.throttle.sleepers import in_turn, sleep_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.throttling.throttle import Circuit
     from raftalloc.core.state.root import State
     from raftalloc.core.state.throttle.limits import Provider
-    from raftalloc.core.state.throttle.sleepers import Group, Place
+    from raftalloc.core.state.throttle.sleepers import Group
 
 ABSENT_MS: Final = 2_000
 """How long a sleeper keeps its place while it neither listens nor requests tokens."""
@@ -141,12 +141,14 @@ class Turns:
         check_ms = max(CHECK_MS, len(earlier) * CHECK_MS_PER_GROUP)
         for name, provider in state.throttle.providers.items():
             for group, places in work.counted(provider.sleepers.groups.items(), 2):
-                first = next(self._listening(name, places), None)
+                listening = self._listening(name, in_turn(state, provider, group, now_ms))
+                first = next(listening, None)
                 held = awaited_holds(state, provider.holders[first]) if first else 0
                 inputs = first, places[0], provider.limits.get(group[0]), provider.health, held
                 forecast = earlier.get((name, group))
                 if forecast is None or forecast.at_ms <= now_ms or forecast.inputs != inputs:
-                    wait_ms = self._wake_front(state, provider, places, now_ms)
+                    front = chain([first], listening) if first else ()
+                    wait_ms = self._wake_front(state, provider, front, now_ms)
                     forecast = _Forecast(now_ms + min(wait_ms, check_ms), inputs)
                 self._forecasts[name, group] = forecast
         return min([now_ms + CHECK_MS, *(each.at_ms for each in self._forecasts.values())])
@@ -157,7 +159,7 @@ class Turns:
             return []
         self._drop_at_ms = now_ms + CHECK_MS
         gone: dict[str, list[str]] = {}
-        fronts: dict[tuple[str, Group], Place] = {}
+        fronts: dict[tuple[str, Group], set[str]] = {}
         ignored = []
         for (name, holder), (until_ms, called_ms) in work.counted(list(self._absent.items()), 3):
             sleepers = state.throttle.provider(name).sleepers
@@ -168,8 +170,8 @@ class Turns:
                     ignored.append(called_ms)
                     self.expect((name, holder), until_ms)
                 if (key := (name, group_of(record))) not in fronts:
-                    fronts[key] = self._end_of_front(name, sleepers.groups[key[1]])
-                if place_of(record) <= fronts[key] or until_ms + BACK_OF_LINE_MS <= now_ms:
+                    fronts[key] = self._front(state, *key, now_ms)
+                if holder in fronts[key] or until_ms + BACK_OF_LINE_MS <= now_ms:
                     gone.setdefault(name, []).append(holder)
         if ignored:
             self._call_roll(len(ignored) * ROLL_CALL, max(ignored), now_ms)
@@ -185,9 +187,17 @@ class Turns:
             self._listeners.popitem()[1].notify(False)
         self._absent.clear()
 
-    def _end_of_front(self, name: str, places: list[Place]) -> Place:
-        listening = (each for each in work.counted(places, 1) if (name, each[2]) in self._listeners)
-        return next(islice(listening, FRONT_LISTENERS, None), places[-1])
+    def _front(self, state: State, name: str, group: Group, now_ms: int) -> set[str]:
+        """Return the sleepers that have at most `FRONT_LISTENERS` listeners ahead of them."""
+        front = set()
+        listeners = 0
+        for holder in in_turn(state, state.throttle.provider(name), group, now_ms, front=None):
+            work.spend(1)
+            front.add(holder)
+            listeners += (name, holder) in self._listeners
+            if listeners > FRONT_LISTENERS:
+                break
+        return front
 
     def _call_roll(self, count: int, before_ms: int, now_ms: int) -> None:
         """End the oldest long polls, among those that began before an ignored wake-up."""
@@ -201,14 +211,16 @@ class Turns:
             for holder in work.counted(provider.sleepers.records, 1):
                 self.expect((name, holder), until_ms)
 
-    def _listening(self, name: str, places: list[Place]) -> Iterator[str]:
-        return (holder for _, _, holder in places[:WOKEN_MAX] if (name, holder) in self._listeners)
+    def _listening(self, name: str, holders: Iterator[str]) -> Iterator[str]:
+        return (
+            holder for holder in islice(holders, WOKEN_MAX) if (name, holder) in self._listeners
+        )
 
     def _wake_front(
-        self, state: State, provider: Provider, places: list[Place], now_ms: int
+        self, state: State, provider: Provider, listening: Iterable[str], now_ms: int
     ) -> int:
         """Wake a group up to the first listener that must wait, and return that wait."""
-        for holder in self._listening(provider.name, places):
+        for holder in listening:
             work.spend(100)
             if wait_ms := sleep_ms(state, provider.holders[holder], now_ms):
                 return wait_ms

@@ -46,8 +46,8 @@ class Cluster:
             parse_set_limit(build_set_rate_limit_request(NAME, **limit))
         ).rejection
 
-    def client(self, priority=Priority.MEDIUM):
-        self.clients.append(Client(self, f"agent_{len(self.clients)}", priority))
+    def client(self, priority=Priority.MEDIUM, **caller):
+        self.clients.append(Client(self, f"agent_{len(self.clients)}", priority, **caller))
         return self.clients[-1]
 
     def after(self, delay, action):
@@ -158,8 +158,8 @@ class Cluster:
 class Client:
     """Drives one `LimiterState`. Each client's clock has a different origin."""
 
-    def __init__(self, cluster, name, priority):
-        caller = ThrottleCaller(name=NAME, agent_id=name, priority=priority)
+    def __init__(self, cluster, name, priority, **fields):
+        caller = ThrottleCaller(**{"name": NAME, "agent_id": name, "priority": priority, **fields})
         self.state = LimiterState(caller, name, outage_timeout=10)
         self.cluster = cluster
         self.alive = self.connected = True

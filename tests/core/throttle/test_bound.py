@@ -6,7 +6,7 @@ from random import Random  # noqa: TID251 - seeded
 
 import pytest
 
-from raftalloc.core.model.commands import HIGH, TakeLead
+from raftalloc.core.model.commands import HIGH, DeleteQuota, SetQuota, TakeLead
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.model.throttling.throttle import (
@@ -76,7 +76,10 @@ def peak_excess(seed):
     harness = ThrottleHarness(rate(RATE, burst=BURST), **settings)
     harness.submit(provider("gateway", api_quota__llm=10**9))
     owner = caller(allocation=harness.submit(allocate(api_quota__llm=120_000)).subject)
-    clients = [Client(harness, owner), *(Client(harness) for _ in range(5))]
+    clients = [
+        Client(harness, owner),
+        *(Client(harness, caller(f"a{n}", f"team{n % 3}")) for n in range(5)),
+    ]
     delayed, excess, peak = [], 0, 0
     for _ in range(600):
         elapsed_ms = rng.choices([0, 40, 700, 12_000], [40, 50, 9, 1])[0]
@@ -139,7 +142,7 @@ def random_command(rng, holders):
         return cost(rng.choice([0, 1, amount()]), tokens=rng.choice([0, amount()]))
 
     holder, permit = rng.choice(holders), rng.choice("pqrs0")
-    scope = rng.choice(["", "", "agent:a", "quota:default"])
+    scope = rng.choice(["", "", "agent:a", "quota:default", "quota:x"])
     keys = [(period, name) for period in (SECOND, DAY) for name in ("requests", "tokens")]
     rates = tuple(rate(amount(), period, amount(), name) for period, name in rng.sample(keys, 2))
     rates += rng.choice([(), (rate(5, dimension=throttle.SLOTS),)])
@@ -177,6 +180,8 @@ def random_command(rng, holders):
         throttle.SetRateLimit(NAME, scope, spec): 2,
         throttle.DeleteRateLimit(NAME, scope): 2,
         ResumeProvider(NAME): 1,
+        SetQuota(rng.choice("xyz"), rng.choice(["", "x", "y"]), (), rng.choice([1, 10**9])): 2,
+        DeleteQuota(rng.choice("xyz")): 1,
         throttle.DropClaims(NAME, (holder.id, permit)): 1,
         allocate(api_quota__llm=amount(), duration_ms=5 * MINUTE): 0.3,
     }
@@ -189,6 +194,7 @@ def test_arbitrary_commands_fold_and_restore_identically(seed):
     harness.submit(provider("gateway", api_quota__llm=10**15))
     callers = [
         caller(),
+        *(caller("a", team) for team in "xyzz"),
         caller("b", priority=HIGH),
         replace(caller("c"), model="large"),
         caller(allocation=1, name=""),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from typing import Final
 
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttling.throttle import Circuit, LimitSpec
@@ -141,6 +143,18 @@ class RateDrawn:
     awaited_bill: Vector = ()
     budget_claim: int = 0
     budget_since_ms: int = 0
+
+
+_POSITIONS: Final = {field.name: position for position, field in enumerate(fields(RateDrawn))}
+_values_of: Final = attrgetter(*_POSITIONS)
+
+
+def amended(record: RateDrawn, **changes: object) -> RateDrawn:
+    """Copy a record with changes. Each token request does so repeatedly, and `dataclasses.replace` is slow."""
+    values = list(_values_of(record))
+    for name, value in changes.items():
+        values[_POSITIONS[name]] = value
+    return RateDrawn(*values)
 
 
 @dataclass(frozen=True, slots=True)

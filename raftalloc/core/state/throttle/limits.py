@@ -36,6 +36,7 @@ from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.sleepers import Sleepers
+from raftalloc.core.state.throttle.teams import Trees
 
 MILLI: Final = 1_000
 STALE_TIMERS_MIN: Final = 4_096
@@ -269,7 +270,7 @@ class Provider:
     """All throttling state under one name.
 
     Attributes:
-        clock: The virtual time of the fair queue.
+        clock: The latest virtual time of the holders of any team.
         health: The health of the whole provider.
         limits: By scope.
         holders: The latest record of each, by holder ID.
@@ -277,6 +278,7 @@ class Provider:
         circuits: The health of quotas, agents and models that have had errors.
         tallies: Recent outcomes by circuit, least recently reported first.
         traffic: Recent calls by account and model, least recently used first.
+        trees: The teams that share each limit.
     """
 
     name: str
@@ -289,6 +291,7 @@ class Provider:
     circuits: dict[Circuit, Health] = field(default_factory=dict)
     tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
     traffic: OrderedDict[Circuit, Traffic] = field(default_factory=OrderedDict)
+    trees: Trees = field(default_factory=dict)
 
     def is_healthy(self, now_ms: int) -> bool:
         """Return True if no call is stopped. False may only mean that some circuit was stopped lately."""
