@@ -54,6 +54,12 @@ _STORAGE: Final = re.compile(
     r"/(files|uploads|moderations|vector_stores|conversations|assistants|fileSearchStores)\b"
     r"|/threads(/[^/]+(/messages)?)?$"
 )
+_MANAGEMENT: Final = re.compile(
+    rf"{_BASE}(/projects/[^/]+/locations/[^/]+)?(/publishers/[^/]+)?/("
+    r"models|files|uploads|(messages/)?batches|responses|chat/completions|interactions|conversations"
+    r"|vector_stores|assistants|threads|videos|containers|evals|skills|fine_tuning|operations"
+    r"|cachedContents|tunedModels|fileSearchStores)(/|:|$)"
+)
 _NO_USAGE: Final = re.compile(
     r"/(batches|videos|runs|audio/translations|realtime/.+)$|:(batchGenerateContent|predictLongRunning)$"
 )
@@ -89,6 +95,12 @@ def _reports_usage(path: str) -> bool:
 def counts_tokens(path: str) -> bool:
     """Check for a token counting endpoint, which is free and has a limit of its own."""
     return bool(_TOKEN_COUNTING.anywhere.search(path))
+
+
+def manages_llm_data(path: str) -> bool:
+    """Check for the path of an LLM provider's models, jobs or stored data."""
+    is_versioned = re.search(r"/(v\d\w*|openai)/", path)  # A plain /files is any API's.
+    return bool((is_versioned and _MANAGEMENT.match(path)) or stored_response_id(path))
 
 
 def stored_response_id(path: str) -> str:

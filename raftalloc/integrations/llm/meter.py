@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -156,7 +157,10 @@ class Meter:
             try:
                 permit = await limiter.acquire(**arguments)
             except Rejected as error:
-                admission.on_rejected(error, quote)
+                if delay := admission.probe_delay(error):
+                    await asyncio.sleep(delay)
+                else:
+                    admission.on_rejected(error, quote)
             else:
                 return self._start(quote, permit, limiter.name)
 
@@ -169,7 +173,10 @@ class Meter:
             try:
                 permit = limiter.acquire(**arguments)
             except Rejected as error:
-                admission.on_rejected(error, quote)
+                if delay := admission.probe_delay(error):
+                    time.sleep(delay)
+                else:
+                    admission.on_rejected(error, quote)
             else:
                 return self._start(quote, permit, limiter.name)
 

@@ -105,7 +105,7 @@ def describe_error(error: RaftallocError) -> Refusal:
 def unmetered_call(limit: str, model: str) -> Rejected:
     arguments = [f"{limit}:requests=PRICE", *(("--model", model) if model else ())]
     remedy = f"to charge it by the request, run `raftalloc price set {shlex.join(arguments)}`, per million"
-    message = "a cost budget covers this call, but its response would not report what it used"
+    message = "a cost budget covers this call, but raftalloc cannot meter the usage of such calls"
     return Rejected("UNMETERED_CALL", message, remedy=remedy)
 
 

@@ -8,6 +8,7 @@ libraries have one API but separate classes, so the classes are taken from the c
 from __future__ import annotations
 
 import functools
+import logging
 import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
@@ -16,6 +17,7 @@ from raftalloc import RateLimiter, SyncRateLimiter
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm.body import AsyncMeteredBody, MeteredBody
 from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
+from raftalloc.integrations.llm.endpoints import manages_llm_data
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter
 from raftalloc.integrations.llm.providers import find_provider
@@ -39,6 +41,8 @@ _LIMITER_SOURCES: Final = {
     SyncRateLimiter: "SyncResourceManager.rate_limiter()",
     RateLimiter: "ResourceManager.rate_limiter() or manager.asynchronous.rate_limiter()",
 }
+
+_log = logging.getLogger(__name__)
 
 
 class _Closeable(Protocol):
@@ -77,7 +81,10 @@ def rate_limited(
     estimate: Estimator = estimate_tokens,
     count_max_tokens: bool | None = None,
 ) -> Any:
-    """Wrap an HTTP client so that its calls obey rate limits and budgets, and record their bill.
+    """Wrap an LLM SDK's HTTP client so that model calls obey rate limits and budgets, and record their bill.
+
+    Only POST requests are limited. For an API that uses other methods, call `limiter.acquire()`
+    around each request, or use `raftalloc proxy --api`.
 
     Example:
         openai.AsyncOpenAI(http_client=rate_limited(openai.DefaultAsyncHttpxClient(), limiter))
@@ -153,8 +160,22 @@ class _MeteredTransport:
     client: Any
     choose_limiter: Callable[[str], object]
     meter: Meter
+    has_warned: bool = False
+
+    def _warn_if_unlimited(self, request: httpx2.Request) -> None:
+        """Warn once. Counting these requests instead could stall programs that work today."""
+        if request.method == "POST" or self.has_warned or manages_llm_data(request.url.path):
+            return
+        self.has_warned = True
+        _log.warning(
+            "rate_limited() limits only POST requests, so %s requests to %s are not limited; "
+            "make each inside `with limiter.acquire():`, or use `raftalloc proxy --api`",
+            request.method,
+            request.url.host,
+        )
 
     def _plan(self, request: httpx2.Request) -> Plan | None:
+        self._warn_if_unlimited(request)
         try:
             content: bytes | JsonObject = request.content
         except self.http.RequestNotRead:  # a streamed upload, which must not be buffered

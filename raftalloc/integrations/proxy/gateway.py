@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.integrations.llm.admission import admit_request
 from raftalloc.integrations.llm.meter import Meter
 from raftalloc.integrations.llm.providers import ErrorFormat, find_provider
 from raftalloc.integrations.llm.recent import Recent
@@ -204,7 +205,7 @@ class Gateway:
         try:
             if plan:
                 return await self._meters[name].admit(plan, limiter, timeout, account.principal)
-            return CountedRequest(await limiter.acquire(timeout=timeout))
+            return CountedRequest(await admit_request(limiter, timeout))
         except Rejected as error:
             if error.code != "UNPRICED_MODEL" or request.route.upstream.is_llm:
                 raise

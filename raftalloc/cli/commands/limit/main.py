@@ -9,6 +9,7 @@ import typer
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.limit import tables
+from raftalloc.cli.commands.limit.removals import read_replaced, removed_settings
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.suggestions import reject_resource_limits
 from raftalloc.client.model.names import check_name
@@ -120,8 +121,12 @@ def set_limit(
         concurrency=None if concurrency is None else check_count(concurrency, "concurrency", 1),
         own_account=own_account,
     )
+    replaced = connection.call(lambda client: read_replaced(client, request.limit))
     response = connection.call(lambda client: client.throttle.set_limit(request))
     connection.show(response, lambda: tables.print_limit(response.status))
+    if removed := ", ".join(removed_settings(replaced, request.limit)):
+        note = "`limit set` replaces the whole limit, so repeat the settings to keep"
+        output.print_line(f"removed: {removed}", note=note, error=connection.as_json)
     for warning in pattern_warnings(request.limit):
         output.print_line(f"warning: {warning}", error=True)
     if not covers_everyone(request.limit):

@@ -54,7 +54,7 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
     )
     rows = (
         (
-            _format_rate(bucket.rate),
+            format_rate(bucket.rate),
             str(Rate(bucket.effective_amount, bucket.rate.period_ms)),
             str(Rate(bucket.reserved_amount, bucket.rate.period_ms))
             if bucket.reserved_amount
@@ -107,7 +107,7 @@ def print_explanation(response: throttle_pb2.ExplainThrottleResponse) -> None:
         print_limits(response.limits)
 
 
-def _format_rate(rate: throttle_pb2.BucketRate) -> str:
+def format_rate(rate: throttle_pb2.BucketRate) -> str:
     return f"{rate.dimension}={Rate(rate.amount, rate.period_ms)}"
 
 
@@ -118,7 +118,7 @@ def _format_adaptive_rate(status: throttle_pb2.ProviderStatus, unit: str = "%") 
 def _levels(status: throttle_pb2.RateLimitStatus) -> Iterator[tuple[str, int, int, int]]:
     """Yield each setting of a limit with its available, total and held amounts."""
     for bucket in status.buckets:
-        yield _format_rate(bucket.rate), bucket.available, bucket.rate.burst, bucket.held
+        yield format_rate(bucket.rate), bucket.available, bucket.rate.burst, bucket.held
     if slots := status.limit.concurrency:
         yield f"concurrency={slots}", slots - status.in_flight, slots, status.in_flight
 
@@ -179,8 +179,8 @@ def _throttling_reasons(status: throttle_pb2.RateLimitStatus) -> Iterator[str]:
     for bucket in status.buckets:
         if bucket.available <= 0:
             held = f"; clients hold {bucket.held}" if bucket.held else ""
-            yield f"{_format_rate(bucket.rate)} is used up{held}"
+            yield f"{format_rate(bucket.rate)} is used up{held}"
         if 0 < bucket.effective_amount <= bucket.reserved_amount:
-            yield f"all of {_format_rate(bucket.rate)} is granted to allocations"
+            yield f"all of {format_rate(bucket.rate)} is granted to allocations"
     if status.waiters:
         yield f"callers are waiting in line; see `raftalloc limit explain {name}`"

@@ -11,6 +11,7 @@ from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
 from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets, warning_about_budgets
+from raftalloc.cli.commands.quota.call_rates import note_unpaced_rates
 from raftalloc.cli.commands.quota.file import build_request, check_references, pin_versions
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
@@ -184,9 +185,9 @@ def _print_change(
     connection: Connection, response: quotas_pb2.SetQuotaResponse, settings: Mapping[str, Any]
 ) -> None:
     connection.show(response, lambda: _print_quota(response.quota))
-    _warn_about_kinds(
-        connection, [definition_from_usage(response.quota, response.quota.agent_type)]
-    )
+    definition = definition_from_usage(response.quota, response.quota.agent_type)
+    _warn_about_kinds(connection, [definition])
+    note_unpaced_rates(connection, definition, settings.get("limits", ()))
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         is_burst = bool(settings.get("burst_allowance") or settings.get("burst_period"))
         _warn_if_unenforced(connection, is_burst=is_burst)

@@ -25,6 +25,7 @@ def status(available=43, waiters=0, **provider):
 
 
 def test_set_sends_rates_and_policies(fake_cluster, raftalloc):
+    fake_cluster.respond("GetLimit", pb.GetLimitResponse())
     fake_cluster.respond("SetLimit", pb.SetLimitResponse(status=status()))
     command = "limit set openai requests=9000/day requests=600/min --burst requests=50"
     result = raftalloc(
@@ -155,6 +156,7 @@ def test_set_sends_concurrency_and_shows_slots_and_stopped_callers(fake_cluster,
     shown = pb.RateLimitStatus(
         limit=limit, provider=status().provider, in_flight=3, stopped=[stop], stopped_count=2
     )
+    fake_cluster.respond("GetLimit", pb.GetLimitResponse())
     fake_cluster.respond("SetLimit", pb.SetLimitResponse(status=shown))
     fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[status()]))
     text = raftalloc(
