@@ -26,8 +26,8 @@ def describe_pooling(
             names = ", ".join(others[:_NAMES_MAX]) + (", ..." if others[_NAMES_MAX:] else "")
             yield (
                 f"{provider} is pooled with {names}: a request for {kind} may be charged to any of "
-                f"them. To keep them apart, name one in each request (provider= or --provider), "
-                f"or give each a subtype of its own ({kind}.NAME)"
+                f"them. If they cannot replace each other, give each a subtype ({kind}.NAME); "
+                "a request can also name one (provider= or --provider)"
             )
 
 

@@ -24,7 +24,7 @@ from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.preemption.over_budget import uses_exhausted
 from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.quota.model_usage import charged_parts, undrawn_models
+from raftalloc.core.quota.model_usage import charged_parts, undrawn_derived
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
@@ -174,7 +174,7 @@ def _charged_rows(state: State) -> Iterator[int]:
 
 def _undrawn(state: State, reservation: Reservation) -> dict[int, int]:
     remaining = state.kinds.columns(tuple(reservation.remaining.items()))
-    return remaining | undrawn_models(state, reservation)
+    return remaining | undrawn_derived(state, reservation)
 
 
 def _check_quotas(state: State) -> Iterator[str]:

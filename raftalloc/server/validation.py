@@ -26,8 +26,10 @@ from raftalloc.core.model.quantities import (
 )
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, is_model_kind
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
+from raftalloc.values.kinds import refuse_sum
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sized
@@ -134,13 +136,19 @@ def page_size(value: int, maximum: int = PAGE_MAX) -> int:
     return int_in_range("page_size", value, 0, maximum) or PAGE_DEFAULT
 
 
-def quota_amounts(field: str, amounts: Mapping[str, int]) -> Vector:
-    """Validate a quota's amounts, which may be 0 and may name GPU models."""
-    return vector(field, amounts, KINDS_MAX, 0, models=True)
+def quota_amounts(field: str, amounts: Mapping[str, int], *, sums: bool = True) -> Vector:
+    """Validate a quota's amounts, which may be 0 and may name GPU models and `sums`."""
+    return vector(field, amounts, KINDS_MAX, 0, models=True, sums=sums)
 
 
 def vector(
-    field: str, amounts: Mapping[str, int], kinds_max: int, low: int, *, models: bool = False
+    field: str,
+    amounts: Mapping[str, int],
+    kinds_max: int,
+    low: int,
+    *,
+    models: bool = False,
+    sums: bool = False,
 ) -> Vector:
     """Validate amounts in [low, AMOUNT_MAX] canonical units and return them sorted by kind."""
     if len(amounts) > kinds_max:
@@ -150,7 +158,10 @@ def vector(
     # `items` is implemented in Python for a protobuf map.
     pairs = sorted([(kind, amounts[kind]) for kind in amounts])
     for kind, amount in pairs:
-        if not (is_valid_kind(kind) or (models and is_model_kind(kind))):
+        if not (
+            is_valid_kind(kind) or (models and is_model_kind(kind)) or (sums and is_sum_kind(kind))
+        ):
+            refuse_sum(kind, f"{field}.{kind}")
             raise InvalidRequest(f"{field}.{sanitize_key(kind)}", *_describe_bad_kind(kind))
         if not low <= amount <= AMOUNT_MAX:
             raise InvalidRequest(f"{field}.{kind}", *_describe_bad_amount(kind, amount, low))

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from raftalloc.core.model.quantities import BASE_KINDS, is_valid_kind
+from raftalloc.core.model.quantities import BASE_KINDS, base_kind, is_valid_kind
 from raftalloc.core.model.quotas.periods import COST, TOKENS, is_billed_kind
 from raftalloc.core.model.resources.custom_kinds import OTHER_NAMES, is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, is_model_kind, to_model_kind
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, suggest
 from raftalloc.values.text import show
 
 
 def find_kind(name: object) -> str | None:
-    """Return the canonical spelling of a built-in kind or of `gpu:MODEL`, or None if `name` is not one."""
+    """Return the canonical spelling of a built-in kind, `KIND.*` or `gpu:MODEL`, or else None."""
     if not isinstance(name, str):
         return None
     if is_valid_kind(name):
@@ -25,7 +26,7 @@ def find_kind(name: object) -> str | None:
         return kind if is_model_kind(kind) else None
     base, dot, subtype = name.strip().partition(".")
     kind = f"{find_keyword(base, BASE_KINDS) or base}{dot}{subtype.lower()}"
-    return kind if is_valid_kind(kind) else None
+    return kind if is_valid_kind(kind) or is_sum_kind(kind) else None
 
 
 def parse_kind(name: object, field: str) -> str:
@@ -47,6 +48,17 @@ def parse_kind(name: object, field: str) -> str:
     )
 
 
+def refuse_sum(kind: str, field: str) -> None:
+    """Raise InvalidRequest for a sum such as `disk.*`, in a field that is not a limit."""
+    if is_sum_kind(kind):
+        base = base_kind(kind)
+        raise InvalidRequest(
+            field,
+            f"{kind} is the sum of {base} and its subtypes, which only a limit on what is held at once can name",
+            f"name each kind separately, as {base} or {base}.NAME; `raftalloc node list` shows them",
+        )
+
+
 def _gpu_memory_hint(name: str) -> str:
     name = name.lower()
     is_meant = "vram" in name or (name.startswith("gpu") and "mem" in name)
@@ -55,6 +67,8 @@ def _gpu_memory_hint(name: str) -> str:
 
 def check_registered(kind: str, registered: Collection[str], field: str, hint: str = "") -> None:
     """Raise InvalidRequest for a custom kind that is not registered. `hint` ends the remedy."""
+    if is_sum_kind(kind) and base_kind(kind) not in map(base_kind, registered):
+        kind = base_kind(kind)
     if kind not in registered and is_custom_kind(kind):
         raise InvalidRequest(
             field,

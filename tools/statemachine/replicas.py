@@ -27,6 +27,7 @@ from tools.statemachine.card_memory import CardMemoryCheck
 from tools.statemachine.dormant_searches import check_dormant_searches
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.model_limits import check_model_limits
+from tools.statemachine.sum_limits import check_sum_limits, measure_sums
 from tools.statemachine.workload import Workload
 
 COMMANDS_PER_SEED = 500
@@ -91,6 +92,7 @@ class Replicas:
         rules_version = live.rules_version
         is_same_time = entry.at_ms == live.now_ms
         self.trace.append(entry)
+        sums = measure_sums(live)
         cards = _allocated_cards(live)
         result = machine.apply(live, entry, index)
         records = list(result.events)
@@ -112,6 +114,7 @@ class Replicas:
             self._loops.observe(entry, records, live.now_ms)
             events = [record.event for record in records]
             check_model_limits(live, events)
+            check_sum_limits(live, sums, entry, events)
             _check_plans_converge(events)
             check_dormant_searches(live)
             for key, card in _allocated_cards(live).items():

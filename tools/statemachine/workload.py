@@ -34,7 +34,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaSpec,
 )
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
-from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6
+from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6, RULES_8
 from raftalloc.core.model.scheduling import placement_spec as placement
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.throttling import throttle
@@ -64,6 +64,8 @@ REQUEST_OPTIONS = (
     "roles", "subpriorities", "topology", "unplaced",
 )  # fmt: skip
 """Options that shape a request. Most other options restrict or disturb requests."""
+NODE_SUBTYPES = ("network", "network.lan", "network.wan")
+PROVIDER_SUBTYPES = ("db_connections.orders", "db_connections.users")
 PENDING_MAX = 6
 """Few requests join a queue of this length, because a longer one is slower and finds little more."""
 
@@ -82,6 +84,8 @@ class Workload:
         self.has_tenants = self.rng.happens(1 / 3)
         self._favours_models = RandomSource(seed, "gpu models").happens(1 / 4)
         self._favours_sizes = RandomSource(seed, "gpu memory").happens(1 / 4)
+        self._favours_sums = RandomSource(seed, "sum limits").happens(1 / 3)
+        self._favours_crowds = RandomSource(seed, "crowded windows").happens(1 / 4)
         self._commands = Swarm(seed, "commands", (SPARSE, MIXED, MIXED))
         self._request_options = Swarm(seed, "request options", (MIXED, DENSE))
         self._other_options = Swarm(seed, "other options", (SPARSE, SPARSE, MIXED, MIXED, DENSE))
@@ -120,6 +124,8 @@ class Workload:
                 yield self._entry([self._gap()])
             elif self.state.rules.observed_pace and self.uses("call_bursts", 0.02):
                 yield from self._call_burst()
+            elif self._has_crowds() and self.rng.happens(0.1):
+                yield from self._crowd_window()
             elif self.uses("batches", 0.04):
                 yield self._entry(self._batch())
             else:
@@ -133,6 +139,19 @@ class Workload:
         for _ in range(self.pick(2, 4, 8, 20)):
             self.now_ms = max(self.now_ms, min(next_due_ms(self.state), self.now_ms + 600_000))
             yield c.Entry(self.now_ms, "r1", (c.CommandEnvelope(c.Tick()),))
+
+    def _has_crowds(self) -> bool:
+        return self._favours_crowds and self.state.rules.lowest_priority_ends
+
+    def _crowd_window(self) -> Iterator[c.Entry]:
+        """Fill the fleet in front of a distant reservation, lowest priority first, and reach its notice."""
+        demand = self.demand()
+        start_ms = self.now_ms + self.state.queue.settings.grace_ms + 600_001
+        booking = c.Reserve(*self.owner(), demand, start_ms, self.period())
+        lower = c.Allocate(*self.owner()[:3], c.LOW, demand, duration_ms=10**8)
+        higher = c.Allocate(*self.owner()[:3], c.HIGH, demand)
+        yield self._entry([c.SetQueue(preemption=c.LOWER_PRIORITY), booking, *[lower] * 6, higher])
+        self.now_ms = self.state.grace_start_ms(booking.start_ms)
 
     def _gap(self) -> c.TakeLead:
         """Move the time by an outage, a step or a restore."""
@@ -148,7 +167,10 @@ class Workload:
     def _batch(self) -> list[c.Command]:
         """Return enough simple commands for the fast path."""
         grants = [
-            c.Allocate(*self.owner(), (("cpu", 250),), duration_ms=self.period()) for _ in range(8)
+            c.Allocate(
+                *self.owner(), (("cpu", 250), *self._subtypes(250)), duration_ms=self.period()
+            )
+            for _ in range(8)
         ]
         return [*grants, *(c.Release(*self.allocation()) for _ in range(4))]
 
@@ -232,8 +254,33 @@ class Workload:
         if rate and self.uses("rates alone", 0.4):
             return rate
         return tuple(
-            sorted(rate + self.cores(1, 1, 2, 2, 3, 4) + gpu + self.custom(0.15) + self.cache(0.15))
+            sorted(
+                rate
+                + self.cores(1, 1, 2, 2, 3, 4)
+                + gpu
+                + self.custom(0.15)
+                + self.cache(0.15)
+                + self._subtypes(1_000, 2_000)
+            )
         )
+
+    def _has_sums(self) -> bool:
+        return self._favours_sums and self.last_rules >= RULES_8
+
+    def _subtypes(self, *amounts: int) -> Vector:
+        """Return amounts of up to three kinds that count against sums, in the seeds that limit those."""
+        if not self._has_sums():
+            return ()
+        kinds = self.rng.sample((*NODE_SUBTYPES, *PROVIDER_SUBTYPES), self.pick(0, 1, 1, 2, 3))
+        return tuple((kind, self.pick(*amounts)) for kind in sorted(kinds))
+
+    def _offered(self, subtypes: tuple[str, ...]) -> Vector:
+        return tuple((kind, 8_000) for kind in subtypes if self._has_sums())
+
+    def _sum_limits(self, chance: float) -> Vector:
+        if not (self._has_sums() and self.state.rules.subtype_limits and self.rng.happens(chance)):
+            return ()
+        return ((self.pick("network.*", "db_connections.*"), self.pick(2_000, 3_000, 5_000)),)
 
     def _has_model_quotas(self) -> bool:
         return self._favours_models and self.state.rules_version >= RULES_4
@@ -510,6 +557,7 @@ class Workload:
                 (
                     ("api_quota", self.pick(4_000, 8_000)),
                     *self.cache(0.8),
+                    *self._offered(PROVIDER_SUBTYPES),
                     *self.custom(0.8, "licence"),
                 ),
                 attributes=(*pool, ("zone", self.pick("1", "2"))),
@@ -524,6 +572,7 @@ class Workload:
             self.cache(0.1)
             + self.cores(4, 4, 6, 8)
             + (("gpu", 2_000),) * bool(devices)
+            + self._offered(NODE_SUBTYPES)
             + self.custom(0.8, "slot")
         )
         attributes, taints = (
@@ -588,7 +637,8 @@ class Workload:
             + (model_nominal and self.pick((), model_nominal)),
             lending=nominal and self.pick((), (), self.cores(0)),
             agent_limits=self.cores(2, 4) * self.uses("agent limits", 0.08)
-            + self._model_amounts(0.1),
+            + self._model_amounts(0.1)
+            + self._sum_limits(0.1),
             allocations_max=self.pick(1, 3) if self.uses("counts", 0.06) else -1,
             agent_allocations_max=self.pick(1, 2) if self.uses("counts", 0.06) else -1,
             soft=self.uses("soft", 0.06),
@@ -619,6 +669,7 @@ class Workload:
                 spec, nominal_from_parent=bool(nominal), nested_agent_limits=bool(spec.agent_limits)
             )
         limits += self._model_amounts(0.6) + self.custom(0.15) + self.cache(0.15)
+        limits += self._sum_limits(0.7)
         return c.ApplyQuotas(
             (QuotaNode(name, parent, limits, self.pick(0, 1_000, 1_000, 3_000), spec),),
             within=within,

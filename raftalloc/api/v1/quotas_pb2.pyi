@@ -1286,11 +1286,14 @@ class ListQuotasResponse(_message.Message):
     AGENTS_LEFT_OUT_FIELD_NUMBER: _builtins.int
     WAITING_COUNTS_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_SUMS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
     agents_left_out: _builtins.int
     """The number of agents omitted from `agents`."""
+    accepts_sums: _builtins.bool
+    """Whether a limit can name a sum such as `disk.*`, which needs rules version 8."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -1319,11 +1322,12 @@ class ListQuotasResponse(_message.Message):
         agents_left_out: _builtins.int = ...,
         waiting_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         ancestors: _abc.Iterable[Global___QuotaUsage] | None = ...,
+        accepts_sums: _builtins.bool = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_left_out", b"agents_left_out", "ancestors", b"ancestors", "index", b"index", "quotas", b"quotas", "stale", b"stale", "waiting_counts", b"waiting_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "agents", b"agents", "agents_left_out", b"agents_left_out", "ancestors", b"ancestors", "index", b"index", "quotas", b"quotas", "stale", b"stale", "waiting_counts", b"waiting_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -58,6 +58,7 @@ class UtilizationResponse(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     CUSTOM_KINDS_FIELD_NUMBER: _builtins.int
     GPU_MODELS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_SUMS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     active_allocations: _builtins.int
     waiting_requests: _builtins.int
@@ -68,6 +69,8 @@ class UtilizationResponse(_message.Message):
     """The log index of the state that was read."""
     at_ms: _builtins.int
     """The cluster clock at the time of the response."""
+    accepts_sums: _builtins.bool
+    """Whether a limit can name a sum such as `disk.*`, which needs rules version 8."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -95,11 +98,12 @@ class UtilizationResponse(_message.Message):
         at_ms: _builtins.int = ...,
         custom_kinds: _abc.Iterable[_builtins.str] | None = ...,
         gpu_models: _abc.Iterable[_builtins.str] | None = ...,
+        accepts_sums: _builtins.bool = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "gpu_models", b"gpu_models", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "gpu_models", b"gpu_models", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

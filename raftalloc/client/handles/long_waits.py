@@ -13,7 +13,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.handles.nesting import enclosing_tokens, find_allocations
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.resources.sum_kinds import counts_against
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -86,8 +86,9 @@ class WaitReporter:
         with suppress(RaftallocError):
             answer = await self._client.allocator.explain(question, timeout=_EXPLAIN_TIMEOUT_S)
             if answer.possible_deadlock:
-                awaited = {requested_kind(each.kind) for each in answer.blockers}
+                awaited = {each.kind for each in answer.blockers}
                 enclosing = await find_allocations(self._client, tokens)
-                if any(awaited.intersection(each.resources) for each in enclosing):
+                held = {kind for each in enclosing for kind in each.resources}
+                if any(counts_against(kind, limited) for kind in held for limited in awaited):
                     return answer.possible_deadlock
         return ""

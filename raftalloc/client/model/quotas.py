@@ -15,6 +15,7 @@ from raftalloc.client.model.queue import parse_weight
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
@@ -92,6 +93,10 @@ def update_quota_node(
             if _same_period(quota.allowance, cap) is None:
                 quota.allowance.budgets.append(cap)
     for kind, cap in caps.items():
+        if is_sum_kind(kind):
+            problem = "is a budget over this period, and a budget cannot name a sum"
+            remedy = "divide it among the subtypes, or give a rate per minute"
+            raise InvalidRequest(f"{prefix}limits.{kind}", problem, remedy)
         quota.limits[kind] = implied_limit(cap)
         if _put_budget(quota.allowance, cap) and "budgets" in settings:
             problem = "has the same period as one of the budgets"
@@ -170,20 +175,27 @@ def _remove_entry(quota: quotas_pb2.QuotaNode, key: str, name: str) -> None:
         getattr(allowance, key).pop(name, None)
 
 
-def subtype_warnings(quota: quotas_pb2.QuotaNode, offered: Collection[str]) -> Iterator[str]:
+def subtype_warnings(
+    quota: quotas_pb2.QuotaNode, offered: Collection[str], *, accepts_sums: bool = False
+) -> Iterator[str]:
     """Describe the limits that a request can avoid by naming an offered subtype of their kind."""
     allowance = quota.allowance
-    limited = {*quota.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
+    budgeted = {each.kind for each in allowance.budgets}
+    limited = {*quota.limits, *allowance.agent_limits, *budgeted}
     substitutes = _without_kubernetes_kinds(offered)
     for kind in sorted(limited):
         uncovered = [
             each for each in substitutes if each.startswith(f"{kind}.") and each not in limited
         ]
-        if uncovered:
-            yield (
-                f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}; "
-                "set a limit on each subtype"
-            )
+        total = sum_kind_of(kind)
+        sum_helps = kind not in budgeted and all(map(sum_kind_of, uncovered))
+        if not uncovered or (sum_helps and total in limited):
+            continue
+        target = f"'{total}' to cap their sum" if sum_helps and accepts_sums else "each subtype"
+        yield (
+            f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}; "
+            f"set a limit on {target}"
+        )
 
 
 def _without_kubernetes_kinds(offered: Collection[str]) -> Collection[str]:

@@ -17,7 +17,7 @@ from raftalloc.client.model.adjustments import adjustment_statuses, effective_li
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.core.model.resources.custom_kinds import is_kind
-from raftalloc.core.model.resources.gpu_models import is_model_kind
+from raftalloc.core.model.resources.sum_kinds import is_derived_kind
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 from raftalloc.values.times import to_datetime
 
@@ -75,7 +75,7 @@ class ByKind(Mapping[str, Stats], Generic[Stats]):
         self._stats = dict(stats)
 
     def __getitem__(self, kind: str) -> Stats:
-        if kind not in self._stats and not (is_kind(kind) or is_model_kind(kind)):
+        if kind not in self._stats and not (is_kind(kind) or is_derived_kind(kind)):
             raise KeyError(kind)
         stats = self._stats.get(kind)
         return self._default_stats(kind) if stats is None else stats

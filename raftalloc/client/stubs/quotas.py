@@ -183,7 +183,10 @@ async def check_kinds(
     return [
         warning
         for quota in definitions
-        for warning in (*subtype_warnings(quota, offered), *model_warnings(quota, fleet.gpu_models))
+        for warning in (
+            *subtype_warnings(quota, offered, accepts_sums=fleet.accepts_sums),
+            *model_warnings(quota, fleet.gpu_models),
+        )
     ]
 
 
@@ -193,13 +196,17 @@ async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[
     if not subtypes:
         return []
     try:
-        known = (await quotas.list_quotas(quotas_pb2.ListQuotasRequest())).quotas
+        known = await quotas.list_quotas(quotas_pb2.ListQuotasRequest())
     except RaftallocError:
         return []  # A node's own role may not read quotas.
     warnings = [
         warning
-        for usage in known
-        for warning in subtype_warnings(definition_from_usage(usage, usage.agent_type), subtypes)
+        for usage in known.quotas
+        for warning in subtype_warnings(
+            definition_from_usage(usage, usage.agent_type),
+            subtypes,
+            accepts_sums=known.accepts_sums,
+        )
     ]
     if rest := warnings[_WARNINGS_MAX:]:
         return [*warnings[:_WARNINGS_MAX], f"{len(rest)} more limits do not cover a subtype"]

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, search_wakeups, spending
+from raftalloc.core.evolve.team_shares import set_weight
 from raftalloc.core.model.events import (
     BudgetDelegated,
     BudgetReached,
@@ -32,7 +33,7 @@ from raftalloc.core.model.quotas.quota_spec import (
 )
 from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.quota.model_usage import allocation_models, undrawn_models
+from raftalloc.core.quota.model_usage import allocation_derived, undrawn_derived
 from raftalloc.core.quota.nominal_shares import divide_nominal
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.quotas.tree import ROOT
@@ -58,7 +59,7 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
         quotas.set(row, parent, state.kinds.columns(event.limits), implicit=event.implicit)
     else:
         quotas.set_limits(row, state.kinds.columns(event.limits))
-    quotas.weights[row] = event.weight
+    set_weight(state, row, event.weight)
     quotas.set_version(row, event.version)
     had_agent_limits = quotas.agent_usage.active
     # One quota's lending or borrowing settings affect the headroom of the others.
@@ -125,7 +126,7 @@ def update_effective_values(state: State, row: int) -> None:
     weight = adjustment.effective_amounts(state, row, WEIGHT)[WEIGHT_KEY]
     quotas.adjustments.save_configured(row, configured)
     quotas.set_limits(row, limits)
-    quotas.weights[row] = weight
+    set_weight(state, row, weight)
     if row in quotas.lending.configured_rows:
         quotas.set_lending(row, nominal, borrowing, columns)
 
@@ -213,15 +214,15 @@ def rebuild_agent_usage(state: State) -> None:
     usage = state.quotas.agent_usage
     for row in state.charged_rows(state.allocations.live_rows()).tolist():
         _add_agent_usage(state, row, +1)
-        if models := allocation_models(state, row):
-            usage.change(*_agent_names(state, row), state.allocations.get(row, "quota"), models)
+        if derived := allocation_derived(state, row):
+            usage.change(*_agent_names(state, row), state.allocations.get(row, "quota"), derived)
     for reservation in state.reservations.by_id.values():
         if reservation.open:
             charge_reservation_agent(state, reservation, +1)
             event = reservation.event
-            models = undrawn_models(state, reservation)
+            derived = undrawn_derived(state, reservation)
             usage.change(
-                event.agent_id, event.agent_type, state.quotas.row(event.agent_type), models
+                event.agent_id, event.agent_type, state.quotas.row(event.agent_type), derived
             )
 
 

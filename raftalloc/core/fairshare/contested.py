@@ -149,7 +149,7 @@ def _find_sole_users(state: State) -> SoleUsers:
             pair = rivals.get(name)
             has_rivals = pair is not None and pair[0] in agent_types and pair[1] in agent_types
             found[kind] = () if has_rivals else _sole_requesters(state, kind, total)
-        elif total and kind not in state.kinds.models:
+        elif total and kind not in state.kinds.derived:
             found[kind] = _sole_holders(state, kind, total)
     return found
 

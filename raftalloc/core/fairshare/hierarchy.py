@@ -61,8 +61,8 @@ def is_group(state: State, row: int) -> bool:
 def current_usage(state: State, row: int) -> Amounts:
     """Return a subtree's usage by kind, including amounts held by open reservations."""
     taken = state.quotas.used[row] + state.quotas.held[row]
-    models = state.kinds.models  # Their cards are already counted under `gpu`.
-    return {kind: taken.item(kind) for kind in taken.nonzero()[0].tolist() if kind not in models}
+    derived = state.kinds.derived  # They are already counted under other kinds.
+    return {kind: taken.item(kind) for kind in taken.nonzero()[0].tolist() if kind not in derived}
 
 
 def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
@@ -79,7 +79,7 @@ def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
 
 def _scaled_usage(state: State, row: int, at_ms: int) -> Amounts:
     used = state.quotas.history.scaled_usage(row, current_usage(state, row), at_ms)
-    for column in state.kinds.models:
+    for column in state.kinds.derived:
         used.pop(column, None)
     return used
 

@@ -15,7 +15,14 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import MixedRecords, map_string_indices
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
 from raftalloc.core.evolve import invalidation, search_wakeups
-from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner, tenant_guard
+from raftalloc.core.fastpath import (
+    commit,
+    kernel_arrays,
+    quota_guard,
+    runner,
+    sum_guard,
+    tenant_guard,
+)
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_releases
 from raftalloc.core.fastpath.kernel import KERNEL
@@ -52,6 +59,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         is_slow |= quota_guard.is_prepaid(state, rows)
     if state.kinds.models:
         is_slow |= has_gpus(state, rows)
+    if state.kinds.sums:
+        is_slow |= sum_guard.holds_limited(state, rows)
     if state.templates.watched:
         is_slow |= tenant_guard.is_watched(state, rows)
     waiting = WaitingHolders(state, rows) if state.queue.turns.waiting else None

@@ -284,11 +284,14 @@ def apply_delta(state: State, delta: UsageDelta) -> None:
     agent_usage = state.quotas.agent_usage
     if agent_usage.active:
         quota = delta.spender.quota
+        amounts = delta.amounts
+        if state.kinds.sums:
+            amounts = amounts | state.kinds.sum_amounts(amounts.items())
         agent_usage.change(
             delta.agent_id,
             state.quotas.names[quota],
             quota,
-            delta.amounts,
+            amounts,
             allocations=delta.allocations,
         )
 

@@ -26,7 +26,8 @@ from raftalloc.core.model.fleet import node_assignments, pools
 from raftalloc.core.model.quotas.periods import is_billed_kind
 from raftalloc.core.model.resources.custom_kinds import is_cache_subtype, is_custom_kind
 from raftalloc.core.model.resources.gpu_models import is_model_kind
-from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5, RULES_6
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind
+from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5, RULES_6, RULES_8
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.constraints import needs_rules_2
 from raftalloc.core.model.throttling import throttle
@@ -128,6 +129,7 @@ def required_rules(command: Command) -> int:
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
+        RULES_8 if any(map(is_sum_kind, _limited_kinds(command))) else RULES_1,
         RULES_5 if offers_shared_cache(command) else RULES_1,
         *_added_fields_in_use(command).values(),
     )

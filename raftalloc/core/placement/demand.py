@@ -45,6 +45,7 @@ class Demand:
         unplaced_parts: Node parts that need only quota, because an external scheduler picks the node.
         model_parts: The GPUs again, under each model kind that they may count against. Only a choice
             of `scheduler.model_choices` has them.
+        sum_parts: The amounts again, under the sum kinds that include them.
         roles: If a gang's members differ, every demand and its number of members, starting with
             this one. Otherwise empty.
         node_limits: If not empty, the only fleet rows that members may use, each with its most members.
@@ -64,6 +65,7 @@ class Demand:
     tenant: str = ""
     unplaced_parts: tuple[tuple[int, int], ...] = ()
     model_parts: tuple[tuple[int, int], ...] = ()
+    sum_parts: tuple[tuple[int, int], ...] = ()
     roles: tuple[tuple[Demand, int], ...] = ()
     node_limits: tuple[tuple[int, int], ...] = ()
     packs_shares: bool = False
@@ -98,7 +100,12 @@ class Demand:
     @cached_property
     def parts(self) -> tuple[tuple[int, int], ...]:
         """`(column, amount)` for every kind that is charged to quotas."""
-        return self.supplied_parts + self.unplaced_parts + self.model_parts
+        return self.requested_parts + self.model_parts + self.sum_parts
+
+    @property
+    def requested_parts(self) -> tuple[tuple[int, int], ...]:
+        """The parts other than those of derived kinds."""
+        return self.supplied_parts + self.unplaced_parts
 
     @cached_property
     def supplied_parts(self) -> tuple[tuple[int, int], ...]:
@@ -197,6 +204,7 @@ def compile_demand(
         throttleable=throttleable,
         admitted=admitted,
         tenant=tenant,
+        sum_parts=tuple(state.kinds.sum_amounts(node_parts + provider_parts).items()),
     )
     # An external scheduler picks the node and its GPUs, so those parts need no capacity here.
     if spec.unplaced:

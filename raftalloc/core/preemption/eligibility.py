@@ -25,7 +25,7 @@ from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import HOUR_MS, Queued
 from raftalloc.core.model.scheduling.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
-from raftalloc.core.model.scheduling.saved_request import SavedRequest, decode_saved_request
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.state.allocations.table import ColumnName, Part
 from raftalloc.core.state.root import State
@@ -290,27 +290,3 @@ def _group_by(rows: Column, keys: Column) -> list[Column]:
     rows = rows[np.argsort(keys[rows], kind="stable")]
     boundaries = np.flatnonzero(np.diff(keys[rows])) + 1
     return np.split(rows, boundaries)
-
-
-def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
-    """Select all members of the gangs that have these saved requests, given as string IDs.
-
-    If a gang's members differ, that includes those with another saved request.
-    """
-
-    def load(key: int) -> SavedRequest:
-        return decode_saved_request(state.strings.text(key))
-
-    saved = column(state, "wish")
-    keys = list(saved_requests)
-    sizes_by_gang = {request.gang_id: request.gang_size for request in map(load, keys)}
-    work.spend(len(saved) // 100)
-    is_member = np.isin(saved, keys)
-    # Leave out replacements, so that a migrating member counts once.
-    member_count = np.count_nonzero(column(state, "replaces")[is_member] == 0)
-    if member_count == sum(sizes_by_gang.values()):
-        return is_member  # These are all the members, so there is no other role to search for.
-    # Decode every distinct saved request in the table, to find the other roles.
-    in_use = work.counted(np.flatnonzero(np.bincount(saved)).tolist(), 1)
-    keys_of_all_roles = [key for key in in_use if key and load(key).gang_id in sizes_by_gang]
-    return np.isin(saved, keys_of_all_roles)

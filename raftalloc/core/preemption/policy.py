@@ -105,7 +105,7 @@ class VictimPolicy:
         self._mode = mode
         self._grade = preemptor_grade(queued)
         self._quota = state.quotas.charged_row(queued.agent_type)
-        self._kinds = list(demand.totals(members))
+        self._kinds = [kind for kind in demand.totals(members) if kind not in state.kinds.sums]
         self._indivisible_demand = demand.totals(members if queued.gang else 1)
         self.reclaims = state.queue.settings.reclaim != NO_RECLAIM
         self._is_fair = state.queue.settings.reclaim == RECLAIM_FAIR
@@ -203,10 +203,13 @@ class VictimPolicy:
         if not self.reclaims or quota == self._quota:
             return "" if by_priority else None
         side, path = self._sides(quota)
-        short = self._with_models(short)
-        scarce = self._with_models(scarce)
+        # A sum has no nominal quota, so a shortage of one is a shortage of the kinds in it.
+        sums = self._state.kinds.sums
+        summed = [kind for each in short for kind in sums.get(each, ())]
+        short = self._with_models((*short, *summed))
+        scarce = self._with_models((*scarce, *summed))
         parts = self._charged_parts(victims)
-        contested = [kind for kind in dict(parts) if kind in self._kinds]  # Held and requested.
+        contested = [kind for kind in dict(parts) if kind in self._kinds or kind in summed]
         borrowed = self._borrowed_kinds(path, [kind for kind in contested if kind in short])
         loss = self._measure_loss(quota, path, parts, contested)
         is_owner = any(kind in borrowed for kind in self._owned_kinds(side, scarce))

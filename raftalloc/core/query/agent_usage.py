@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.quota.model_usage import charged_columns, undrawn_models
+from raftalloc.core.quota.model_usage import charged_columns, undrawn_derived
 from raftalloc.core.state.quotas.agent_usage import AgentUsage as AgentTotals
 from raftalloc.core.state.root import State
 
@@ -99,7 +99,7 @@ def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTota
             continue
         amounts = totals.entry(booking.agent_id, row).amounts
         remaining = state.kinds.columns(tuple(reservation.remaining.items()))
-        for column, amount in (remaining | undrawn_models(state, reservation)).items():
+        for column, amount in (remaining | undrawn_derived(state, reservation)).items():
             amounts[column] = amounts.get(column, 0) + amount
 
 

@@ -19,6 +19,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
 from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import compile_reserved
@@ -49,6 +50,7 @@ def add_rejection_details(
     For a reservation, also name the earliest window that fits.
     """
     work.spend()
+    rejection = with_subtypes(state, rejection)
     command = envelope.command
     if isinstance(command, Allocate):
         command = durations.with_default(state, command)
@@ -82,6 +84,27 @@ def add_rejection_details(
         if isinstance(command, Reserve):
             return replace(rejection, unready=unready_for_reservation(state, command))
     return rejection
+
+
+def with_subtypes(state: State, rejection: Rejection) -> Rejection:
+    """List the offered kinds under an exceeded sum, or beside a kind that nothing offers."""
+    kind = _kind_of(rejection)
+    if rejection.code == rejections.QUOTA_EXCEEDED and is_sum_kind(kind):
+        total = kind
+    elif rejection.code == rejections.UNKNOWN_KIND:
+        total = sum_kind_of(rejection.subject)
+    elif rejection.code == rejections.UNSATISFIABLE and (f"largest.{kind}", 0) in rejection.numbers:
+        total = sum_kind_of(kind)
+    else:
+        return rejection
+    offered = [
+        name for name, amount in zip(state.kinds.names, state.fleet.totals, strict=False) if amount
+    ]
+    if not total or kind in offered:
+        return rejection
+    return replace(
+        rejection, subtypes=tuple(sorted(name for name in offered if sum_kind_of(name) == total))
+    )
 
 
 def _with_capacity(

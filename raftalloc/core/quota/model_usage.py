@@ -1,10 +1,10 @@
-"""The amounts that allocations, reservations and plans count against model kinds, such as `gpu:a100`.
+"""The amounts that allocations, reservations and plans count against derived kinds: `gpu:a100` or `disk.*`.
 
-Invariant: these amounts are derived from the cards that are held, and are never stored. A new model
+Invariant: these amounts are derived from what is held, and are never stored. A new derived
 kind therefore counts the work that already runs. Work without cards, such as an unplaced allocation,
 counts against every model that it lists.
 
-The functions named `charged_*` return the model amounts together with the ordinary ones.
+The functions named `charged_*` return the derived amounts together with the ordinary ones.
 """
 
 from __future__ import annotations
@@ -40,6 +40,23 @@ def allocation_models(state: State, row: int) -> dict[int, int]:
     return dict.fromkeys(state.kinds.model_columns(*saved.gpu_models), gpu)
 
 
+def allocation_derived(state: State, row: int) -> dict[int, int]:
+    """Return an allocation's amounts by derived column."""
+    amounts = allocation_models(state, row)
+    if state.kinds.sums:
+        amounts |= state.kinds.sum_amounts(part[:2] for part in state.allocations.parts(row))
+    return amounts
+
+
+def undrawn_derived(state: State, reservation: Reservation) -> dict[int, int]:
+    """Return the amounts by derived column that an open reservation holds and has not granted."""
+    amounts = undrawn_models(state, reservation)
+    if state.kinds.sums:
+        undrawn = state.kinds.columns(tuple(reservation.remaining.items()))
+        amounts |= state.kinds.sum_amounts(undrawn.items())
+    return amounts
+
+
 def undrawn_models(state: State, reservation: Reservation) -> dict[int, int]:
     """Return the amounts by model column that an open reservation holds and has not granted."""
     undrawn = reservation.remaining.get(GPU, 0)
@@ -53,7 +70,7 @@ def undrawn_models(state: State, reservation: Reservation) -> dict[int, int]:
 def charged_parts(state: State, row: int) -> Parts:
     """Return everything that an allocation counts against its quota."""
     parts = [(kind, amount) for kind, amount, _ in state.allocations.parts(row)]
-    return parts + list(allocation_models(state, row).items())
+    return parts + list(allocation_derived(state, row).items())
 
 
 def reserved_columns(state: State, row: int) -> list[int]:
@@ -65,22 +82,44 @@ def reserved_columns(state: State, row: int) -> list[int]:
 
 def unreserved_charges(state: State, row: int) -> Parts:
     """Return the `charged_parts` that no reservation covers."""
-    reserved = reserved_columns(state, row)
-    return [part for part in charged_parts(state, row) if part[0] not in reserved]
+    omitted = [*reserved_columns(state, row), *state.kinds.sums]
+    parts = [part for part in charged_parts(state, row) if part[0] not in omitted]
+    return parts + list(state.kinds.sum_amounts(parts).items())
 
 
 def unreserved_columns(state: State, rows: Column) -> tuple[Column, Column, Column]:
     """Flatten the `unreserved_charges` of many allocations, as `charged_columns` does."""
-    owners, kinds, amounts = charged_columns(state, rows)
+    owners, kinds, amounts = _columns_with_models(state, rows)
     is_kept = np.ones(len(owners), np.bool_)
     draws = np.flatnonzero(state.allocations.table.columns["reservation_id"][owners])
     for index in work.counted(draws.tolist(), 3):
         is_kept[index] = kinds.item(index) not in reserved_columns(state, owners.item(index))
-    return owners[is_kept], kinds[is_kept], amounts[is_kept]
+    return _with_sums(state, owners[is_kept], kinds[is_kept], amounts[is_kept])
 
 
 def charged_columns(state: State, rows: Column) -> tuple[Column, Column, Column]:
     """Flatten the `charged_parts` of many allocations into (row, kind, amount) arrays."""
+    return _with_sums(state, *_columns_with_models(state, rows))
+
+
+def _with_sums(
+    state: State, owners: Column, kinds: Column, amounts: Column
+) -> tuple[Column, Column, Column]:
+    """Append one entry for each allocation and sum kind."""
+    if not state.kinds.sums:
+        return owners, kinds, amounts
+    found = [(owners, kinds, amounts)]
+    for column, summed in work.counted(state.kinds.sums.items(), 20 + len(owners) // 10):
+        is_summed = np.isin(kinds, summed)
+        holders, positions = np.unique(owners[is_summed], return_inverse=True)
+        totals = np.zeros(len(holders), np.int64)
+        np.add.at(totals, positions, amounts[is_summed])
+        found.append((holders, np.full(len(holders), column), totals))
+    owners, kinds, amounts = map(np.concatenate, zip(*found, strict=True))
+    return owners, kinds, amounts
+
+
+def _columns_with_models(state: State, rows: Column) -> tuple[Column, Column, Column]:
     owners, kinds, amounts, _, _ = state.allocations.all_parts(rows)
     if not state.kinds.models:
         return owners, kinds, amounts
@@ -109,17 +148,21 @@ def _model_columns(state: State, rows: Column) -> list[tuple[Column, Column, Col
     return found
 
 
-def charged_by_plan(state: State, plan: Promised) -> Vector:
+def charged_by_plan(state: State, plan: Promised, omitted: tuple[str, ...] = ()) -> Vector:
     """Return everything that the members of a planned start or claim will count against their quota."""
+    total = plan.total()
+    if omitted:
+        total = tuple(pair for pair in total if pair[0] not in omitted)
+    total = state.kinds.with_sums(total)
     if not state.kinds.models:
-        return plan.total()
+        return total
     members = [(plan.demand, plan.gpu_models, plan.members - sum(r.count for r in plan.roles))]
     members += [(role.demand, role.gpu_models, role.count) for role in plan.roles]
     models = Counter[int]()
     for demand, names, count in members:
         for column in state.kinds.model_columns(*names):
             models[column] += dict(demand).get(GPU, 0) * count
-    return plan.total() + state.kinds.vector(models)
+    return total + state.kinds.vector(models)
 
 
 def has_gpus(state: State, rows: Column) -> Mask:

@@ -26,7 +26,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
-from raftalloc.core.preemption.eligibility import in_same_gangs
+from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State

@@ -27,8 +27,8 @@ def unused_kinds(state: State) -> list[str]:
         kinds.names[column]: None
         for column in range(len(BASE_KINDS), len(kinds))
         if not state.fleet.totals[column] and quotas.limit[:, column].min() == NO_LIMIT
-        # Usage of a model kind is derived, and needs no column once no quota names the model.
-        if column in kinds.models or not quotas.used[:, column].any()
+        # Usage of a derived kind needs no column once no quota names it.
+        if column in kinds.derived or not quotas.used[:, column].any()
     }
     for names in work.counted(_references(state), 2) if unused else ():
         for name in names:

@@ -74,11 +74,13 @@ from raftalloc.core.model.quotas.quota_spec import (
 )
 from raftalloc.core.model.rejections import NUMBER_MAX
 from raftalloc.core.model.resources.gpu_models import is_model_kind
+from raftalloc.core.model.resources.sum_kinds import is_derived_kind, is_sum_kind
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
+from raftalloc.values.kinds import refuse_sum
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -203,7 +205,7 @@ def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
     """Validate one message field and convert it to its stored form."""
     match spec.type:
         case FieldType.AMOUNTS:
-            return validation.quota_amounts(field, value)
+            return validation.quota_amounts(field, value, sums=spec.key == "agent_limits")
         case FieldType.MULTIPLIER if 0 < value < commands.WEIGHT_ONE:
             remedy = f"use at least {commands.WEIGHT_ONE} (100% of the limits), or 0 to disable"
             raise InvalidRequest(field, f"{value} is too small", remedy)
@@ -262,6 +264,7 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
         raise InvalidRequest("amounts_unit_s", "is empty", "delegate at least one resource kind")
     for kind, amount in request.amounts_unit_s.items():
         field = f"amounts_unit_s.{validation.quote(kind)}"
+        refuse_sum(kind, f"amounts.{kind}")
         if not validation.is_valid_kind(kind):
             raise InvalidRequest(field, "is not a valid resource kind", "use a kind such as gpu")
         validation.int_in_range(field, amount, 1, AMOUNT_S_MAX)
@@ -279,6 +282,7 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
 
 
 def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
+    refuse_sum(message.kind, f"{field}.kind")
     if is_billed_kind(message.kind):  # Money or API usage, as opposed to a resource.
         validation.required_name(f"{field}.kind", message.kind)
         if message.kind != COST and message.at_zero == PREEMPT:
@@ -404,6 +408,8 @@ def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Co
     else:  # The share of a resource that is in use.
         maximum = _SHARE_MAX
         kind = message.kind
+    if message.measure != LIMIT:
+        refuse_sum(kind, f"{field}.kind")
     if message.measure == FLEET and is_model_kind(kind):
         raise InvalidRequest(f"{field}.kind", "cannot be a GPU model", "use fleet.gpu")
     amount = validation.int_in_range(f"{field}.amount", message.amount, 0, maximum)
@@ -411,7 +417,7 @@ def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Co
 
 
 def _parse_kind(field: str, kind: str) -> str:
-    if kind and not (validation.is_valid_kind(kind) or is_model_kind(kind)):
+    if kind and not (validation.is_valid_kind(kind) or is_derived_kind(kind)):
         problem = f"{validation.quote(kind)} is not a valid resource kind"
         raise InvalidRequest(field, problem, "use a kind such as gpu or disk.nvme")
     return kind
@@ -533,7 +539,7 @@ def _kind_usages(record: records.Quota) -> Iterator[quotas_pb2.QuotaUsage.Kind]:
     historical = dict(record.past)
     kinds = {*limits, *available, *nominal, *record.spec.kinds}
     for amounts in (used, entitlement, historical):
-        kinds.update(kind for kind, amount in amounts.items() if amount)
+        kinds.update(kind for kind, amount in amounts.items() if amount and not is_sum_kind(kind))
     for kind in sorted(kinds):
         yield quotas_pb2.QuotaUsage.Kind(
             kind=kind,

@@ -136,6 +136,7 @@ class QuotasServicer:
             index=self._engine.index,
             agents=[quotas.agent_usage_to_proto(record) for record in agents],
             agents_left_out=omitted,
+            accepts_sums=self._engine.state.rules.subtype_limits,
             waiting_counts={
                 each.name: waiting[each.name] for each in records if waiting[each.name]
             },

@@ -39,7 +39,7 @@ def build_json_schema() -> dict[str, Any]:
     for name in ("Quota", "_GlobalQuota"):
         tables[name]["properties"] |= {key: {"description": text} for key, text in settings.items()}
         _allow_kinds(tables[name], BASE_KINDS)
-        tables[name]["patternProperties"]["^max_|_per_agent$|^gpu:"] = {}
+        tables[name]["patternProperties"][r"^max_|_per_agent$|^gpu:|\.\*$"] = {}
     for family in (
         schema["properties"]["quotas"],
         *map(tables["limits"]["properties"].get, QUOTA_FAMILIES),

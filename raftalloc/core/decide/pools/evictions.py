@@ -26,11 +26,11 @@ from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.model.scheduling.waits import CapacityWaitEnded
 from raftalloc.core.preemption.eligibility import (
     Gangs,
-    in_same_gangs,
     is_row_preemptible,
     is_running,
 )
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.core.scheduler.reservations.draws.from_reservation import is_left_behind
 from raftalloc.core.state.root import State
 

@@ -206,7 +206,7 @@ class _Search:
         for reservation, changed in zip(work.counted(self._kept, 10), change.kept, strict=True):
             after.update(_charges(state, replace(reservation, event=changed.of(reservation.event))))
         for resources, _ in change.added.slots:
-            after.update(dict(resources))
+            after.update(dict(state.kinds.with_sums(resources)))
         # Once it is open, a reservation no longer preempts for quota.
         planner = self._planner.without_preemption() if group[0].open else self._planner
         intervals = (

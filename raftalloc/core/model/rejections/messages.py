@@ -102,6 +102,9 @@ def describe(rejection: Rejection) -> str:
         template = template.replace(" in use", " in use or reserved")
         held = "quota" if rejection.code == QUOTA_EXCEEDED else "capacity"
         template += f"; reservation {reserved.reservation_id}{{name}} holds this {held} {since}"
+    if rejection.subtypes:
+        verb = "this limit covers" if rejection.code == QUOTA_EXCEEDED else "the fleet has"
+        template += f"; {verb} {', '.join(rejection.subtypes)}"
     if rejection.late:
         values["late"] = describe_late(rejection.late)
         usage = template.replace(" in use", " in use or reserved")
@@ -151,6 +154,8 @@ def _exceeds_whole_budget(rejection: Rejection) -> bool:
 def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     """Suggest a fix. Set `may_wait` if the rejected call has a `wait` option."""
     _, remedy = _select_wording(rejection)
+    if rejection.subtypes and rejection.code != QUOTA_EXCEEDED:
+        return f"request one of those, or {remedy}"
     if _exceeds_whole_limit(rejection):
         return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
     if rejection.fits_tentatively:

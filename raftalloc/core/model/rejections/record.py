@@ -49,8 +49,8 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved`, `late`, `fits_tentatively` and `capacity` (the eligible total of the short kind) are
-    added to replies and never stored.
+    `unready`, `reserved`, `late`, `subtypes`, `fits_tentatively` and `capacity` (the eligible total of the short
+    kind) are added to replies and never stored.
     `blocker` is only passed on to the `Refused` event.
     """
 
@@ -65,6 +65,7 @@ class Rejection:
     fits_tentatively: bool = dataclasses.field(default=False, repr=False)
     capacity: int = dataclasses.field(default=0, compare=False, repr=False)
     late: LateReservation | None = dataclasses.field(default=None, repr=False)
+    subtypes: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued, Refused
-from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, requested_kind
+from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX
+from raftalloc.core.model.resources.sum_kinds import amount_against
 
 RESOURCE: Final = "resource"
 POOL: Final = "pool"
@@ -107,7 +108,7 @@ def queued_blocker(event: Queued) -> str:
 def blocked_amount(event: Queued) -> int:
     """Return one member's amount of the kind that blocked it, or 0 if no kind did."""
     kind = Blocker.decode(queued_blocker(event)).kind
-    return dict(event.mean_demand()).get(requested_kind(kind), 0)
+    return amount_against(event.mean_demand(), kind)
 
 
 def refused_blocker(event: Refused) -> str:

@@ -24,7 +24,12 @@ from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall
-from raftalloc.core.quota.model_usage import charged_by_plan, charged_columns, undrawn_models
+from raftalloc.core.quota.model_usage import (
+    charged_by_plan,
+    charged_columns,
+    undrawn_models,
+    unreserved_columns,
+)
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, Lending, parent_load_delta
 from raftalloc.core.state.quotas.tenancy import Agent
@@ -180,8 +185,9 @@ class QuotaForecast:
         if column == _COUNT:
             np.add.at(totals, columns["quota"][rows], 1)
         else:
-            if column in state.kinds.models:
-                rows, kinds, amounts = charged_columns(state, rows)
+            if column in state.kinds.derived:
+                flatten = unreserved_columns if column in state.kinds.sums else charged_columns
+                rows, kinds, amounts = flatten(state, rows)
                 amounts = np.where(kinds == column, amounts, 0)
             else:
                 is_kind = columns["kinds"][rows] == column
@@ -191,7 +197,8 @@ class QuotaForecast:
             for reservation in reservations:
                 is_charged = reservation.open and not reservation.event.maintenance
                 if is_charged and reservation.until_ms <= self._at_ms:
-                    amount = dict(reservation.event.demand).get(state.kinds.names[column], 0)
+                    booked = state.kinds.with_sums(reservation.event.demand)
+                    amount = dict(booked).get(state.kinds.names[column], 0)
                     amount += undrawn_models(state, reservation).get(column, 0)
                     totals[state.quotas.row(reservation.event.agent_type)] += amount
         (leaves,) = totals.nonzero()
@@ -221,9 +228,7 @@ def planned_charge(state: State, plan: PlannedStart) -> Charge:
     """Return the charge that a request will make at its planned start."""
     event = plan.event
     queued = state.queue.requests[plan.event.request_id].queued
-    kept = tuple(
-        pair for pair in charged_by_plan(state, event) if pair[0] not in plan.omitted_kinds
-    )
+    kept = charged_by_plan(state, event, plan.omitted_kinds)
     parts = tuple(state.kinds.columns(kept).items())
     return Charge(
         state.payer_of(event),

@@ -129,13 +129,16 @@ def _fits_without(
     """Return whether a request could start now, anywhere, if it did not need some provider kinds."""
     columns = [state.kinds.column(kind) for kind in kinds]
     for option, demand in start_choices(state, owner):
-        result = try_start(state, option, _omit(demand, columns), extra_starts, ranked_as=owner)
+        result = try_start(
+            state, option, _omit(state, demand, columns), extra_starts, ranked_as=owner
+        )
         if not isinstance(result, Blocked):
             return True
     return False
 
 
-def _omit(demand: Demand, columns: Sequence[int]) -> Demand:
+def _omit(state: State, demand: Demand, columns: Sequence[int]) -> Demand:
     parts = tuple(part for part in demand.provider_parts if part[0] not in columns)
-    roles = tuple((_omit(role, columns), count) for role, count in demand.roles)
-    return replace(demand, provider_parts=parts, roles=roles)
+    roles = tuple((_omit(state, role, columns), count) for role, count in demand.roles)
+    sums = state.kinds.sum_amounts(demand.node_parts + demand.unplaced_parts + parts)
+    return replace(demand, provider_parts=parts, roles=roles, sum_parts=tuple(sums.items()))

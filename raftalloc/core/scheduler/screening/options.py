@@ -73,6 +73,9 @@ class Options:
             return self.members
         if column in self._state.kinds.models:
             return self.charged(GPU_COLUMN) * self._needs_model(column)
+        if column in self._state.kinds.sums:
+            summed: Column = self.amounts[self._state.kinds.sums[column]].sum(axis=0)
+            return summed * self.members
         amounts: Column = self.amounts[column] * self.members
         return amounts
 

@@ -3,16 +3,17 @@
 The nine base kinds always have columns. A subtype, such as `disk.nvme`, takes the next
 column, up to `KINDS_MAX`, when a node, provider or quota first names it. A custom kind, such as
 `browser`, does so when it is first offered, which also fixes whether nodes or providers supply it.
-A model kind, such as `gpu:a100`, has a column for the quotas' sake, in which no node has capacity.
+A derived kind, such as `gpu:a100` or `disk.*`, has a column for the quotas' sake, without any capacity.
 At the limit, a new kind takes the column of an unused one (`state.unused_kinds`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, kind_scope
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers, is_model_kind
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
 
 _COVERING_MAX = 1024
 
@@ -23,9 +24,22 @@ class Kinds:
     Attributes:
         scopes: The scope of each column.
         models: The GPU model that each model kind names, by column.
+        sums: The columns that each sum kind adds up, by column.
+        sum_of: The reverse of `sums`.
+        derived: The columns of the model kinds and the sum kinds.
     """
 
-    __slots__ = ("_columns", "_covering", "custom_on_providers", "models", "names", "scopes")
+    __slots__ = (
+        "_columns",
+        "_covering",
+        "custom_on_providers",
+        "derived",
+        "models",
+        "names",
+        "scopes",
+        "sum_of",
+        "sums",
+    )
 
     def __init__(
         self, names: Sequence[str] = BASE_KINDS, custom_on_providers: Sequence[str] = ()
@@ -42,6 +56,13 @@ class Kinds:
             for column, name in enumerate(self.names)
             if is_model_kind(name)
         }
+        self.sums = {
+            column: [each for each, kind in enumerate(self.names) if sum_kind_of(kind) == name]
+            for column, name in enumerate(self.names)
+            if is_sum_kind(name)
+        }
+        self.sum_of = {each: column for column, summed in self.sums.items() for each in summed}
+        self.derived = (*self.models, *self.sums)
         self._covering: dict[tuple[str, ...], tuple[int, ...]] = {}
 
     def define(self, kind: str, *, provider: bool = False, replaces: str = "") -> int:
@@ -71,9 +92,23 @@ class Kinds:
             )
         return self._covering[models]
 
+    def sum_amounts(self, parts: Iterable[tuple[int, int]]) -> dict[int, int]:
+        """Return what `(column, amount)` pairs count against sum kinds, by column."""
+        totals: dict[int, int] = {}
+        for column, amount in parts:
+            if amount and column in self.sum_of:
+                totals[self.sum_of[column]] = totals.get(self.sum_of[column], 0) + amount
+        return totals
+
+    def with_sums(self, vector: Vector) -> Vector:
+        """Append the amounts of sum kinds to a vector that has none."""
+        if not self.sums:
+            return vector
+        return vector + self.vector(self.sum_amounts(self.columns(vector).items()))
+
     def supplied_columns(self) -> list[int]:
-        """Return the columns other than model kinds, which only repeat a part of `gpu`."""
-        return [column for column in range(len(self.names)) if column not in self.models]
+        """Return the columns other than derived kinds, which only repeat them."""
+        return [column for column in range(len(self.names)) if column not in self.derived]
 
     def scope(self, kind: str) -> int:
         """Return `NODE` or `PROVIDER`."""

@@ -90,7 +90,7 @@ def check_booked_quota(
     cancelled = behind._replace(amount=-behind.amount)
     columns: dict[int, int] = {}
     for member in work.counted(state.reservations.group(reservation.group_id), 5):
-        columns |= state.kinds.columns(member.event.demand)
+        columns |= state.kinds.columns(state.kinds.with_sums(member.event.demand))
         columns.update(state.booked_models(member))
     # The expected usage already includes the amounts.
     parts = tuple((column, 0) for column in columns)
@@ -143,10 +143,11 @@ def _agent_usage_change(
         yielding = reservations.yielding_quota_to(reservations.by_id[command.reservation_id])
         overlaps &= np.isin(booked.reservation_id, yielding, invert=True)
     closing = booked.reservation_id[(booked.start_ms == 0) & (booked.end_ms <= start_ms)]
-    kind = state.kinds.names[column]
+    kinds = [state.kinds.names[each] for each in state.kinds.sums.get(column, [column])]
     undrawn = sum(
         reservations.by_id[reservation_id].remaining.get(kind, 0)
         for reservation_id in work.counted(closing.tolist(), 1)
+        for kind in kinds
     )
     gone = np.union1d(allocations_released_by(state, start_ms), evictable)
     released = agent_usage_of(state, command.agent_id, command.agent_type, column, gone)

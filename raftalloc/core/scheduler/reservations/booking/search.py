@@ -210,7 +210,9 @@ class Planner:
         rejection = (
             check_reservation_limit(state, self._node_count)
             or check_agent_type(state, command.agent_type)
-            or self.check_quota([command.demand] * self._node_count, start_ms, end_ms)
+            or self.check_quota(
+                [state.kinds.with_sums(command.demand)] * self._node_count, start_ms, end_ms
+            )
         )
         if rejection is not None:
             return rejection
@@ -226,7 +228,8 @@ class Planner:
             return self.check_satisfiable() or self._shortage(len(slots))
         # The size of whole nodes, and the models of the cards, are known only now.
         if not command.demand or state.kinds.models:
-            demands = [resources for resources, _ in slots] + [self.model_amounts(slots)]
+            demands = [state.kinds.with_sums(resources) for resources, _ in slots]
+            demands.append(self.model_amounts(slots))
             rejection = self.check_quota(demands, start_ms, end_ms)
         return rejection or Plan(start_ms, end_ms, slots, occupied)
 

@@ -344,7 +344,7 @@ def _check_available(
     reservation_id = reservation.event.reservation_id
     matrix = state.fleet.matrix
     numbers = (("id", reservation_id),)
-    for column, amount in demand.parts:
+    for column, amount in demand.requested_parts:
         kind = state.kinds.names[column]
         row = state.fleet.row(reservation.supplier(kind))
         if row < 0:
@@ -465,7 +465,7 @@ def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> 
     if demand.node_parts and not fleet.constraint_mask(constraints)[node]:
         column, amount = demand.node_parts[0]
         return constraint_rejection(state, column, amount, largest=0, matching=0)
-    for column, _ in demand.parts:
+    for column, _ in demand.requested_parts:
         supplier = reservation.supplier(state.kinds.names[column])
         row = fleet.row(supplier)
         if fleet.states[row] not in SERVING_STATES:
@@ -497,7 +497,7 @@ def draw_placement(state: State, queued: Queued, demand: Demand) -> Placement:
     reservation = state.reservations.by_id[queued.reservation_id]
     suppliers = {
         column: state.fleet.row(reservation.supplier(state.kinds.names[column]))
-        for column, _ in demand.parts
+        for column, _ in demand.requested_parts
     }
     node = state.fleet.row(reservation.event.node_id) if demand.node_parts else -1
     devices = _choose_reserved_devices(state, reservation, reservation.devices, demand)

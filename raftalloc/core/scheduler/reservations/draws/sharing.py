@@ -207,7 +207,7 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
                 turns.skip(keeps_capacity=_keeps_capacity(state, group, pending))
                 continue
             yield from _grant_pending(state, pending, draw)
-            turns.on_served(draw.plan.reserved.parts, draw.members)
+            turns.on_served(draw.plan.reserved.requested_parts, draw.members)
             granted += draw.members
     state.reservations.has_sharing_changed = False
 
