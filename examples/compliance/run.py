@@ -32,14 +32,20 @@ def policy_analyzer(manager, caller, _simulating):
 
 
 def gap_assessment(manager, caller, _simulating):
-    """Request more than the quota, then settle for less."""
-    for cores in (6, 2):
+    """Request more of two disk types than the quota allows together, then settle for less."""
+    for size in (60, 40):
+        resources = {
+            "cpu": 2,
+            "disk.ssd": size,
+            "disk.nvme": size,
+            "db_connections.elasticsearch": 2,
+        }
         try:
-            with manager.acquire(cpu=cores, disk="50Gi", wait="5m", **caller) as allocation:
-                yield f"assessed with {cores} cores on {allocation.node_id}"
+            with manager.acquire(resources, wait="5m", **caller) as allocation:
+                yield f"assessed with {2 * size} GB of disk on {allocation.node_id}"
                 return
         except Rejected as error:
-            yield f"cannot have {cores} cores: {error.code}"
+            yield f"cannot have {2 * size} GB of disk: {error.code}"
 
 
 def risk_analyzer(manager, caller, simulating):
@@ -64,10 +70,11 @@ def compliance_auditor(manager, caller, simulating):
 
 def data_processor(manager, caller, _simulating):
     """Load a sample now, and the rest at night. With wait="1d", it would sleep until then."""
-    with manager.acquire(cpu=2, db_connections=5, pool="batch", **caller) as allocation:
+    storage = {"disk.hdd": "500Gi", "db_connections.postgresql": 5, "db_connections.redis": 10}
+    with manager.acquire(storage, cpu=2, pool="batch", **caller) as allocation:
         yield f"loaded a sample on {allocation.node_id}"
     try:
-        with manager.acquire(cpu=6, db_connections=20, reservation="nightly", **caller):
+        with manager.acquire(storage, cpu=6, reservation="nightly", **caller):
             yield "ran the full load in the nightly reservation"
     except Rejected:
         window = manager.get_reservation("nightly").occurrences[0]
