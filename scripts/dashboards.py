@@ -214,11 +214,41 @@ def capacity() -> Json:
             "percentunit",
         ),
     ]
+    provider = "{{provider}} {{kind}}"
+    providers = [
+        Panel(
+            "Provider utilization",
+            "Fraction of each provider that is allocated or reserved.",
+            {
+                provider: ratio(
+                    "provider_used_units", "provider_capacity_units", "provider, kind", KIND
+                )
+            },
+            "percentunit",
+        ),
+        Panel(
+            "Waiting for a provider",
+            "Pending requests for which no usable provider has enough free.",
+            {provider: state("provider_waiting_requests", "provider, kind", KIND)},
+        ),
+        Panel(
+            "Longest wait for a provider",
+            "Age of the oldest request that waits for each provider.",
+            {provider: state("provider_oldest_wait_seconds", "provider, kind", KIND)},
+            "s",
+        ),
+    ]
     return dashboard(
         "Capacity",
         "Supply and demand of the fleet, its pools and its reservations.",
         {"kind": "raftalloc_kind_capacity_units", "pool": "raftalloc_pool_capacity_units"},
-        {"Fleet": fleet, "Demand": demand, "Pools": [pools], "Reservations": [reservations]},
+        {
+            "Fleet": fleet,
+            "Demand": demand,
+            "Pools": [pools],
+            "Reservations": [reservations],
+            "Providers": [providers],
+        },
     )
 
 

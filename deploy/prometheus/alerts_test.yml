@@ -476,6 +476,25 @@ tests:
               summary: A low request has been waiting for 5h 0m 0s.
               runbook: docs/guides/runbook.md#raftallocrequestsstarving
 
+  - name: RaftallocProviderWaitsLong
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_provider_oldest_wait_seconds{job="raftalloc-a",instance="n1",provider="postgresql",kind="db_connections"}', values: 1080+0x60}
+      - {series: 'raftalloc_provider_oldest_wait_seconds{job="raftalloc-b",instance="n1",provider="postgresql",kind="db_connections"}', values: 540+0x60}
+      - {series: 'raftalloc_provider_oldest_wait_seconds{job="raftalloc-b",instance="n2",provider="postgresql",kind="db_connections"}', values: 1080+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocProviderWaitsLong, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocProviderWaitsLong
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, provider: postgresql, kind: db_connections}
+            exp_annotations:
+              summary: A request for db_connections on postgresql has been waiting for 18m 0s.
+              runbook: docs/guides/runbook.md#raftallocproviderwaitslong
+
   - name: RaftallocReservationAtRisk
     interval: 1m
     input_series:

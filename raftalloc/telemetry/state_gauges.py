@@ -1,4 +1,4 @@
-"""Gauges for quotas, budgets, the queue, rate limits, reservations and a replica's health.
+"""Gauges for quotas, budgets, the queue, providers, rate limits, reservations and a replica's health.
 
 The rows are read directly from the state's arrays, because the views of the API cost about ten times
 as much. The metric reference is generated from the help strings.
@@ -11,6 +11,7 @@ import shutil
 from collections import Counter, deque
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -21,7 +22,9 @@ from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttling.throttle import SLOTS
+from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
+from raftalloc.core.query.shortages import Waiters
 from raftalloc.core.query.table_sizes import table_sizes
 from raftalloc.core.query.throttle import most_used
 from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
@@ -159,6 +162,25 @@ def _queue_rows(scrape: Scrape) -> Iterator[Row]:
         groups = [group for group in scrape.waiting if group.priority == priority]
         oldest = max((group.oldest_seconds for group in groups), default=0)
         yield (name.lower(),), (sum(group.count for group in groups), oldest)
+
+
+def _provider_rows(scrape: Scrape) -> Iterator[Row]:
+    """Yield the kinds with pending requests first, so that truncation hides no alert."""
+    state = scrape.state
+    matrix = state.fleet.matrix
+    waiting = provider_waiters(state)
+    offered = (
+        (row, state.kinds.names[column])
+        for row in state.fleet.providers()
+        for column in np.flatnonzero(matrix.capacity[row])
+    )
+    idle = ((key, Waiters()) for key in offered if key not in waiting)
+    for (row, kind), waiters in work.counted(chain(waiting.items(), idle), 5):
+        column = state.kinds.column(kind)
+        capacity = matrix.capacity.item(row, column)
+        used = capacity - matrix.free.item(row, column)
+        seconds = max(scrape.now_ms - waiters.oldest_ms, 0) / 1000
+        yield (state.fleet.ids[row], kind), (capacity, used, waiters.requests, seconds)
 
 
 def _rate_limit_rows(scrape: Scrape) -> Iterator[Row]:
@@ -306,6 +328,20 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             ),
         },
         _queue_rows,
+    ),
+    GaugeTable(
+        "providers",
+        ("provider", "kind"),
+        {
+            "raftalloc_provider_capacity_units": "A provider's capacity, in canonical units.",
+            "raftalloc_provider_used_units": "Usage and open reservations on a provider.",
+            "raftalloc_provider_waiting_requests": (
+                "Pending requests that may use a provider, and for which none has enough free. "
+                "Only the 1,000 oldest different needs are examined."
+            ),
+            "raftalloc_provider_oldest_wait_seconds": "Age of the oldest of those requests, or 0.",
+        },
+        _provider_rows,
     ),
     GaugeTable(
         "rate_limits",

@@ -88,6 +88,9 @@ _QUERIES: Final = {
     "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS, follows="queue_ids"),
     "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
+    "shortages": Query(
+        rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest), LIVE_SECONDS, QUEUE_SECONDS_MAX
+    ),
     "try_defaults": Query(scheduling.find_try_defaults, REPORT_SECONDS),
     "try_request": Query(scheduling.try_request, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "allocations": Query(rpc(lambda c: c.allocator.list, allocator_pb2.ListRequest)),

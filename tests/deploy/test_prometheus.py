@@ -28,6 +28,7 @@ async def populate(manager):
     await manager.create_pool("burst", {"cpu": 1}, min_nodes=1, max_nodes=2)
     await manager.register_node("m1", {"cpu": 16, "memory": 64}, attributes={"pool": "web"})
     await manager.register_node("m2", {"disk": 100})
+    await manager.register_node("postgresql", {"db_connections": 20}, provider=True)
     use = fleet_pb2.NodeUse(node_id="m1", shares={"cpu": 300})
     await manager.client.fleet.heartbeat(
         fleet_pb2.HeartbeatRequest(node_ids=["m1"], measured=[use])

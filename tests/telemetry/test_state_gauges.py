@@ -64,6 +64,27 @@ async def request(manager, agent_type, cpu, **fields):
     )
 
 
+def test_only_the_full_provider_reports_waits(scrape):
+    async def prepare(manager):
+        for name in ("postgresql", "redis"):
+            await manager.register_node(name, {"db_connections": 20}, provider=True)
+        for cpu in (1, 2, 3):
+            message = allocator_pb2.AllocateRequest(
+                agent_id="etl",
+                resources={"cpu": cpu, "db_connections": 20_000},
+                terms={"providers": ["postgresql"]},
+                wait_ms=3_600_000,
+            )
+            await manager.client.allocator.allocate(message)
+
+    found = scrape(prepare, later=1080)
+    full, idle = ("db_connections", "postgresql"), ("db_connections", "redis")
+    assert found["provider_used_units"] == {full: 20_000, idle: 0}
+    assert found["provider_waiting_requests"] == {full: 2, idle: 0}
+    assert found["provider_oldest_wait_seconds"][full] >= 1080
+    assert found["provider_oldest_wait_seconds"][idle] == 0
+
+
 def test_quotas_report_their_subtrees_and_the_tighter_limit(scrape):
     async def prepare(manager):
         await manager.set_quota("org", {"cpu": 12})

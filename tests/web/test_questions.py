@@ -370,3 +370,22 @@ def test_no_page_clips_a_number_or_overprints_text(site):
     assert site.page.evaluate(FIND_CLIPPED), "the check must find a number outside its box"
     site.page.locator(".tile small").first.evaluate("each => each.style.translate = '0 -60px'")
     assert site.page.evaluate(FIND_OVERPRINTED), "the check must find a text on top of another"
+
+
+def test_a_full_provider_is_named_and_leads_to_its_holders_and_waiters(site):
+    name = "<img src=x>"
+    site.run(site.manager.register_node(name, {"db_connections.orders": 2}, provider=True))
+    for agent in ("holder", "waiter"):
+        waiter = site.submit(agent, resources={"db_connections.orders": 2000}, wait_ms=HOUR_MS)
+    for path, params in (
+        ("", {}),
+        ("queue", {}),
+        ("allocation", {"id": waiter}),
+        ("node", {"id": name}),
+    ):
+        main = site.visit(path, **params)
+        line = main.locator(".shortage", has_text=f"{name}: 2 of 2 connections")
+        expect(line).to_contain_text("most held by holder")
+    line.get_by_role("link").click()
+    expect(main.locator("tbody tr")).to_contain_text(["holder", "waiter"])
+    expect(main.locator("tbody tr")).to_have_count(2)

@@ -54,6 +54,7 @@ def analyze(
         bottleneck = remedies.suggest(cause := Blocker.decode(key), by_cause[key])
         bottleneck.cause, bottleneck.kind = cause.type, cause.kind
         bottleneck.name, bottleneck.scope, bottleneck.gpu_models[:] = split_name(cause)
+        bottleneck.providers[:] = remedies.rank_providers(cause)
         bottleneck.description = describe_cause(cause)
         bottleneck.wait_seconds, bottleneck.rejections = wait_ms[key] / 1000, rejections[key]
         bottleneck.share = impacts[key] / impact

@@ -15,7 +15,11 @@ import numpy as np
 from raftalloc.analytics.analysis.forecaster import HISTORY_MIN, Floats
 from raftalloc.analytics.analysis.history import Group, History, View
 from raftalloc.analytics.rollups.capacity import peaks
-from raftalloc.analytics.rollups.capacity.causes import FLEET_CAUSES
+from raftalloc.analytics.rollups.capacity.causes import (
+    FLEET_CAUSES,
+    providers_of,
+    without_providers,
+)
 from raftalloc.analytics.rollups.capacity.inventory import ANY, Series
 from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.capacity.shortages import REVIEWED_MAX, Form, Verdict
@@ -96,8 +100,8 @@ class CapacityModel:
         totals = self._all_pools.totals(("unmet", "refused"), _DIMENSIONS, epoch=self._epoch)
         return [
             Blocked(
-                self._hide(cause),
-                self._hide(cause if Blocker.decode(cause).type in FLEET_CAUSES else fleet),
+                self._name(cause, fleet),
+                self._name(cause if Blocker.decode(cause).type in FLEET_CAUSES else fleet, fleet),
                 Form(tuple(path), need, recorded),
                 *values,
             )
@@ -107,19 +111,19 @@ class CapacityModel:
 
     def blocked_steps(self, causes: Sequence[str], step_ms: int) -> dict[str, Floats]:
         """Return each cause's mean number of pending members, and its rejections, per step."""
-        stored = self._all_pools.totals(("unmet", "refused"), (CAUSE,))
-        wanted = tuple(cause for (cause,) in stored if self._hide(cause) in causes)
+        stored = self._all_pools.totals(("unmet", "refused"), (CAUSE, FLEET))
+        wanted = tuple({cause for cause, fleet in stored if self._name(cause, fleet) in causes})
         steps = self._all_pools.steps(
             ("unmet", "refused"),
-            (CAUSE, POOL, SHORT_POOL),
+            (CAUSE, FLEET, POOL, SHORT_POOL),
             step_ms,
             epoch=self._epoch,
             cause=wanted,
         )
         found: dict[str, Floats] = defaultdict(lambda: np.zeros((2, len(steps.lengths_ms))))
-        for (cause, *pools), (wait_ms, rejections) in steps.groups.items():
+        for (cause, fleet, *pools), (wait_ms, rejections) in steps.groups.items():
             if self._concerns_pool(*pools):
-                found[self._hide(cause)] += (wait_ms / steps.lengths_ms, rejections)
+                found[self._name(cause, fleet)] += (wait_ms / steps.lengths_ms, rejections)
         return found
 
     def present_shortages(self) -> Iterator[Verdict]:
@@ -146,7 +150,7 @@ class CapacityModel:
             for form in forms[:REVIEWED_MAX]:
                 reader.check_deadline()
                 if verdict := self.tracker.shortages.retry(
-                    form, Blocker.decode(cause), booked, self._list_fractions
+                    form, without_providers(Blocker.decode(cause)), booked, self._list_fractions
                 ):
                     yield self._hide_verdict(verdict)
 
@@ -217,6 +221,14 @@ class CapacityModel:
 
     def _concerns_pool(self, requested: str, short: str) -> bool:
         return self.history.view.pool in ("", requested, short if self.sees_nodes else "")
+
+    def _name(self, cause: str, fleet: str) -> str:
+        """Return a cause as the caller sees it, with the providers that `fleet` names."""
+        if Blocker.decode(cause).type in FLEET_CAUSES and providers_of(Blocker.decode(fleet)):
+            cause = fleet
+            if not self.history.reader.visibility.sees_providers:
+                cause = without_providers(Blocker.decode(fleet)).encode()
+        return self._hide(cause)
 
     def _hide(self, cause: str) -> str:
         return cause if self.sees_nodes else blockers.hide_foreign_pool(cause)

@@ -30,6 +30,7 @@ from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.quantities import NODE, format_quantity, unit_scale
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.resources.sum_kinds import is_derived_kind
 from raftalloc.core.model.scheduling import blockers
 from raftalloc.core.model.scheduling.blockers import Blocker
 
@@ -64,7 +65,7 @@ class Remedies:
                 )
             return Bottleneck(suggestion=f"{describe_remedy(cause)} ({size})")
         rows = [each for each in rows if each.need.amount(cause.kind)][:_SAMPLE_MAX]
-        if not (rows and is_kind(requested_kind(cause.kind))):
+        if not (rows and (is_kind(cause.kind) or is_derived_kind(cause.kind))):
             return Bottleneck(suggestion=describe_remedy(cause))
         members = self._count_unmet(cause)
         if cause.type in LIMITS:
@@ -106,6 +107,9 @@ class Remedies:
         used = (
             (usage.groups[used_key][0] / usage.lengths_ms).max() if used_key in usage.groups else 0
         )
+        if providers := causes.providers_of(cause):
+            registered = filter(None, map(self._inventory.fleet.find, providers))
+            used = min(used, sum(dict(each.capacity).get(kind, 0) for each in registered))
         largest = max(each.need.amount(kind) * each.need.members for each in rows)
         increase = math.ceil(
             round(max(min(unmet, used, self._find_headroom(cause)), largest) / unit_scale(kind), 6)
@@ -167,6 +171,8 @@ class Remedies:
         inventory = self._inventory
         sees_nodes = self._model.sees_nodes
         if cause.type in causes.LACKING:
+            if causes.providers_of(cause):
+                return self._enlarge_provider(cause, rows, members)
             if sees_nodes and self._inventory.scope(cause.kind) == NODE:
                 return self._add_nodes(cause, rows, members)
             return self._add_amount(cause, rows, members)
@@ -188,6 +194,20 @@ class Remedies:
         return Bottleneck(
             nodes=nodes, suggestion=describe_remedy(cause, "", nodes) if nodes else over
         )
+
+    def rank_providers(self, cause: Blocker) -> list[str]:
+        """Return a cause's providers, those in service first."""
+        fleet = self._inventory.fleet
+        rows = {name: fleet.row(name) for name in causes.providers_of(cause)}
+        return sorted(rows, key=lambda name: rows[name] < 0 or not fleet.is_ready[rows[name]])
+
+    def _enlarge_provider(
+        self, cause: Blocker, rows: Sequence[Blocked], members: float
+    ) -> Bottleneck:
+        increase = self._add_amount(cause, rows, members).increase
+        amount = describe_amount(cause.kind, increase)
+        text = f"add {amount} to {self.rank_providers(cause)[0]}, if it can serve that much"
+        return Bottleneck(increase=increase, suggestion=text)
 
     def _add_nodes(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         """Add copies of the node that suits most of the delay, at most doubling the suitable ones."""

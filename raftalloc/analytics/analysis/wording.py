@@ -16,6 +16,7 @@ from raftalloc.core.model.scheduling.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.throttling import throttle
 
 _NAMES_MAX: Final = 20
+_PROVIDERS_MAX: Final = 3
 _WORDING: Final = {
     blockers.RESOURCE: ("{kind} capacity", "add {amount}"),
     blockers.POOL: ("{kind} in pool {name}", "add {amount} to pool {name}"),
@@ -81,7 +82,7 @@ _UNNAMED_KINDS: Final = {blockers.QUOTA: "allocation", blockers.AGENT_LIMIT: "al
 
 def split_name(cause: Blocker) -> tuple[str, str, list[str]]:
     """Return a cause's name, the scope of its rate limit or budget, and its GPU models."""
-    name, *rest = cause.name.split(SCOPE_SEPARATOR)
+    name, *rest = causes.without_providers(cause).name.split(SCOPE_SEPARATOR)
     return (name, "", rest) if cause.type in causes.FLEET_CAUSES else (name, "".join(rest), [])
 
 
@@ -89,7 +90,9 @@ def describe_cause(cause: Blocker, owner: str = "") -> str:
     """Describe a cause. `owner` replaces the words for the owner of a budget."""
     if _is_unpriced(cause):
         return f"no price for {_words(cause)['name']}, which a cost budget requires"
-    return _wording(cause)[0].format_map(_words(cause) | ({"owner": owner} if owner else {}))
+    text = _wording(cause)[0].format_map(_words(cause) | ({"owner": owner} if owner else {}))
+    providers = describe_names(causes.providers_of(cause), _PROVIDERS_MAX)
+    return f"{text} on {providers}" if providers else text
 
 
 def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ()) -> str:

@@ -38,6 +38,8 @@ class Visibility:
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
         self.is_cluster_wide = scope.is_cluster_wide
+        # The work in a pool may use providers that are dedicated to other tenants.
+        self.sees_providers = scope.is_cluster_wide or not scope.pools
 
     def mask(self, frame: Frame) -> Array:
         """Return a mask of the visible rows."""

@@ -1784,7 +1784,9 @@ class ExplainRequest(_message.Message):
     event_sequence: _builtins.int
     """The event's sequence number within its log entry, from Events.Read."""
     without_estimate: _builtins.bool
-    """Whether to omit `ExplainResponse.estimate`, which can take seconds on a large cluster."""
+    """Whether to omit `ExplainResponse.estimate` and `shortages`, which depend on the whole queue and
+    can take seconds on a large cluster.
+    """
     @_builtins.property
     def request(self) -> Global___AllocateRequest:
         """A hypothetical request, which is not submitted."""
@@ -1880,6 +1882,7 @@ class ExplainResponse(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     POSSIBLE_DEADLOCK_FIELD_NUMBER: _builtins.int
     DEADLOCK_UNLIKELY_FIELD_NUMBER: _builtins.int
+    SHORTAGES_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1964,6 +1967,10 @@ class ExplainResponse(_message.Message):
     def holders(self) -> _types_pb2.Holders:
         """For a pending request, the holders of the first kind in `blockers`."""
 
+    @_builtins.property
+    def shortages(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shortage]:
+        """For a pending or hypothetical request that must wait, up to ten shortages that it waits for."""
+
     def __init__(
         self,
         *,
@@ -1990,10 +1997,11 @@ class ExplainResponse(_message.Message):
         holders: _types_pb2.Holders | None = ...,
         possible_deadlock: _builtins.str = ...,
         deadlock_unlikely: _builtins.bool = ...,
+        shortages: _abc.Iterable[_types_pb2.Shortage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "shortages", b"shortages", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

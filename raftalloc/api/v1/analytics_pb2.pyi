@@ -512,6 +512,7 @@ class Bottleneck(_message.Message):
     LIKE_NODE_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     WORKFLOWS_FIELD_NUMBER: _builtins.int
+    PROVIDERS_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
     """`resource`, `pool`, `dedicated_pool`, `quota`, `agent_limit`, `borrowing`, `budget`,
     `rate_limit`, `provider`, `node_load`, `placement`, `preemption`, `unknown`, `reserved`,
@@ -552,6 +553,10 @@ class Bottleneck(_message.Message):
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For the scope `workflow`, the 100 workflows that were rejected most often."""
 
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a cluster-wide kind, the providers that the blocked requests may use. `increase` is for the first."""
+
     def __init__(
         self,
         *,
@@ -570,10 +575,11 @@ class Bottleneck(_message.Message):
         like_node: _builtins.str = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         workflows: _abc.Iterable[_builtins.str] | None = ...,
+        providers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_nodes", b"add_nodes", "cause", b"cause", "description", b"description", "gpu_models", b"gpu_models", "increase", b"increase", "kind", b"kind", "like_node", b"like_node", "name", b"name", "nodes", b"nodes", "rejections", b"rejections", "scope", b"scope", "share", b"share", "suggestion", b"suggestion", "wait_seconds", b"wait_seconds", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_nodes", b"add_nodes", "cause", b"cause", "description", b"description", "gpu_models", b"gpu_models", "increase", b"increase", "kind", b"kind", "like_node", b"like_node", "name", b"name", "nodes", b"nodes", "providers", b"providers", "rejections", b"rejections", "scope", b"scope", "share", b"share", "suggestion", b"suggestion", "wait_seconds", b"wait_seconds", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -459,6 +459,8 @@ class GetQueueRequest(_message.Message):
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
     WITH_BACKLOG_FIELD_NUMBER: _builtins.int
     EXCLUDED_WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    WITH_SHORTAGES_FIELD_NUMBER: _builtins.int
+    SUPPLIER_FIELD_NUMBER: _builtins.int
     at_index: _builtins.int
     """If set, reads the historical state at this log index from the receiving replica. See
     docs/api.md.
@@ -469,6 +471,10 @@ class GetQueueRequest(_message.Message):
     """Whether to include the backlog, which takes one pass over the queue."""
     excluded_workflow_id: _builtins.str
     """If set, the backlog leaves out the requests of this workflow."""
+    with_shortages: _builtins.bool
+    """Whether to include the shortages, which takes one pass over the queue."""
+    supplier: _builtins.str
+    """If set, only the shortages of this node or provider are included."""
     def __init__(
         self,
         *,
@@ -476,10 +482,12 @@ class GetQueueRequest(_message.Message):
         at_time_ms: _builtins.int = ...,
         with_backlog: _builtins.bool = ...,
         excluded_workflow_id: _builtins.str = ...,
+        with_shortages: _builtins.bool = ...,
+        supplier: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "excluded_workflow_id", b"excluded_workflow_id", "with_backlog", b"with_backlog"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "excluded_workflow_id", b"excluded_workflow_id", "supplier", b"supplier", "with_backlog", b"with_backlog", "with_shortages", b"with_shortages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -545,11 +553,15 @@ class GetQueueResponse(_message.Message):
     WAITING_COUNT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     BACKLOG_FIELD_NUMBER: _builtins.int
+    SHORTAGES_FIELD_NUMBER: _builtins.int
+    OTHER_WAITING_COUNT_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     waiting_count: _builtins.int
     """The number of requests with at least one pending member."""
     index: _builtins.int
     """The log index of the state that was read."""
+    other_waiting_count: _builtins.int
+    """With `with_shortages`, the requests that the caller may see and that count in none of them."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -558,6 +570,10 @@ class GetQueueResponse(_message.Message):
     def backlog(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetQueueResponse.Backlog]:
         """The pending work that the caller may see, ordered by agent type and priority."""
 
+    @_builtins.property
+    def shortages(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shortage]:
+        """The ten shortages with the longest waits, in that order."""
+
     def __init__(
         self,
         *,
@@ -565,11 +581,13 @@ class GetQueueResponse(_message.Message):
         waiting_count: _builtins.int = ...,
         index: _builtins.int = ...,
         backlog: _abc.Iterable[Global___GetQueueResponse.Backlog] | None = ...,
+        shortages: _abc.Iterable[_types_pb2.Shortage] | None = ...,
+        other_waiting_count: _builtins.int = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "index", b"index", "settings", b"settings", "stale", b"stale", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "index", b"index", "other_waiting_count", b"other_waiting_count", "settings", b"settings", "shortages", b"shortages", "stale", b"stale", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -584,6 +602,7 @@ class ListQueueRequest(_message.Message):
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
     WITHOUT_ESTIMATES_FIELD_NUMBER: _builtins.int
+    SHORTAGE_ID_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The maximum number of results, at most 1,000. Defaults to 100."""
     page_after: _builtins.int
@@ -596,6 +615,8 @@ class ListQueueRequest(_message.Message):
     """Like `at_index`, but selects the last log index at or before this time."""
     without_estimates: _builtins.bool
     """Whether to omit the start estimates, which can take seconds on a large cluster."""
+    shortage_id: _builtins.str
+    """If set, lists only the requests that wait for the Shortage with this ID."""
     def __init__(
         self,
         *,
@@ -604,10 +625,11 @@ class ListQueueRequest(_message.Message):
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
         without_estimates: _builtins.bool = ...,
+        shortage_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "page_after", b"page_after", "page_size", b"page_size", "without_estimates", b"without_estimates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "page_after", b"page_after", "page_size", b"page_size", "shortage_id", b"shortage_id", "without_estimates", b"without_estimates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -772,6 +772,85 @@ class Holders(_message.Message):
 Global___Holders: _TypeAlias = Holders  # noqa: Y015
 
 @_typing.final
+class Shortage(_message.Message):
+    """A kind on some nodes or providers, or a quota's rule, that has too little for a request. A request
+    can wait for several. The waiting requests and the holders are those that the caller may see.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    SUPPLIERS_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
+    RULE_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    WAITING_COUNT_FIELD_NUMBER: _builtins.int
+    LONGEST_WAIT_MS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
+    MOST_HELD_BY_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Selects its requests in ListQueue. It changes with the set of suppliers."""
+    message: _builtins.str
+    """The whole shortage in words, such as "postgresql: 20 of 20 connections, 7 waiting, longest 18m;
+    most held by etl".
+    """
+    subject: _builtins.str
+    """The start of `message`, which names the suppliers or the quota."""
+    kind: _builtins.str
+    """Empty for a limit on the number of allocations."""
+    quota: _builtins.str
+    """The quota and its rule, as in Blocker, or empty."""
+    rule: _builtins.str
+    used: _builtins.int
+    """In canonical units. A per-agent limit has only `capacity`, and a budget has none of them."""
+    reserved: _builtins.int
+    capacity: _builtins.int
+    waiting_count: _builtins.int
+    longest_wait_ms: _builtins.int
+    partial: _builtins.bool
+    """Whether the queue has over 1,000 different requests, so that not all were examined."""
+    most_held_by: _builtins.str
+    """The agent type that holds the most. Empty if tenants that the caller may not see hold more."""
+    @_builtins.property
+    def suppliers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 of the providers or ready nodes that the requests may use. Empty for a quota."""
+
+    @_builtins.property
+    def holders(self) -> Global___Holders: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        message: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        suppliers: _abc.Iterable[_builtins.str] | None = ...,
+        quota: _builtins.str = ...,
+        rule: _builtins.str = ...,
+        used: _builtins.int = ...,
+        reserved: _builtins.int = ...,
+        capacity: _builtins.int = ...,
+        waiting_count: _builtins.int = ...,
+        longest_wait_ms: _builtins.int = ...,
+        partial: _builtins.bool = ...,
+        holders: Global___Holders | None = ...,
+        most_held_by: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "holders", b"holders", "id", b"id", "kind", b"kind", "longest_wait_ms", b"longest_wait_ms", "message", b"message", "most_held_by", b"most_held_by", "partial", b"partial", "quota", b"quota", "reserved", b"reserved", "rule", b"rule", "subject", b"subject", "suppliers", b"suppliers", "used", b"used", "waiting_count", b"waiting_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Shortage: _TypeAlias = Shortage  # noqa: Y015
+
+@_typing.final
 class Holder(_message.Message):
     """One agent's holding of a resource."""
 

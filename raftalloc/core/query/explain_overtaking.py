@@ -6,7 +6,11 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.events import Queued
 from raftalloc.core.model.records import Blocker
+from raftalloc.core.query.holders import offering_providers
+from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.scheduler.order.overtaking import overtakers
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -28,7 +32,7 @@ def overtaking_blockers(
     queue = state.queue
     queued = pending.queued
     columns = state.allocations.table.columns
-    rows = overtakers(state, pending)
+    rows = _on_full_providers(state, queued, overtakers(state, pending))
     if until_ms:
         rows = rows[columns["granted_ms"][rows] < until_ms]
     request_ids = columns["request_id"][rows]
@@ -52,3 +56,21 @@ def overtaking_blockers(
             blockers.append(Blocker(OVERTAKEN, "", "", count, 0, rule=rule, message=message))
         uncounted &= ~applies
     return tuple(blockers)
+
+
+def _on_full_providers(state: State, queued: Queued, rows: Column) -> Column:
+    """If providers block a request, keep only their allocations: the others did not delay it."""
+    demand = compile_request(state, queued)
+    if isinstance(demand, str):
+        return rows
+    full: list[int] = []
+    for column, amount in demand.provider_parts:
+        providers = offering_providers(state, demand, column)
+        if (state.fleet.matrix.free[providers, column] < amount).all():
+            full += providers.tolist()
+    if not full:
+        return rows
+    columns = state.allocations.table.columns
+    is_held = np.isin(columns["suppliers"][rows], full) & (columns["amounts"][rows] > 0)
+    kept: Column = rows[is_held.any(axis=1)]
+    return kept

@@ -12,13 +12,18 @@ from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.default_agents import is_default_agent
 from raftalloc.core.model.events.queue import Queued
+from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.quota.checks import check_agent_limits
+from raftalloc.core.quota.model_usage import charged_columns
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     compile_request,
@@ -37,11 +42,25 @@ _AMOUNT_MAX: Final = (1 << 63) - 1
 
 
 class Shortage(NamedTuple):
-    """A kind that is short in the fleet, in a quota's subtree, or for one agent of that quota."""
+    """A kind that is short in the fleet, in a quota's subtree, or for one agent of that quota.
+
+    Attributes:
+        kind: Empty for a number of allocations.
+        suppliers: The bytes of `supplier_rows`, or empty for the whole fleet.
+        models: The GPU models that count, or empty for all.
+        rule: The quota's rule, as in `quota.checks`.
+    """
 
     kind: str
     quota: str = ""
     agent_id: str = ""
+    suppliers: bytes = b""
+    models: tuple[str, ...] = ()
+    rule: str = ""
+
+    @property
+    def supplier_rows(self) -> Column:
+        return np.frombuffer(self.suppliers, np.int64)
 
 
 class Holder(NamedTuple):
@@ -54,16 +73,37 @@ class Holder(NamedTuple):
     is_unbounded: bool
 
 
-def find_shortage(command: Allocate, rejection: Rejection) -> Shortage | None:
+def find_shortage(
+    state: State, command: Allocate, origin: Origin, rejection: Rejection
+) -> Shortage | None:
     """Return the shortage behind a rejection, or None if a release would not help."""
     if rejection.code not in (rejections.NO_CAPACITY, rejections.QUOTA_EXCEEDED):
         return None
     kinds = (name.partition(".")[2] for name, _ in rejection.numbers if name.startswith("asked."))
     kind = requested_kind(next(kinds, command.demand[0][0]))
     if rejection.code == rejections.NO_CAPACITY:
-        return Shortage(kind)
+        if state.kinds.scope(kind) != PROVIDER:
+            return Shortage(kind)
+        return fleet_shortage(state, to_queued(state, command, origin), kind)
     is_per_agent = rejection.field.startswith("agent_id")
     return Shortage(kind, rejection.subject, command.agent_id if is_per_agent else "")
+
+
+def fleet_shortage(state: State, queued: Queued, kind: str) -> Shortage:
+    """Return the shortage of a kind on the providers that a request may use, or on all nodes."""
+    demand = compile_request(state, queued)
+    column = state.kinds.column(kind)
+    if isinstance(demand, str) or column not in dict(demand.provider_parts):
+        return Shortage(kind)
+    return Shortage(kind, suppliers=offering_providers(state, demand, column).tobytes())
+
+
+def offering_providers(state: State, demand: Demand, column: int) -> Column:
+    """Return the rows of the `usable_providers` that have a kind."""
+    work.spend(5 + len(state.fleet.providers()) // 4)
+    rows = np.array(usable_providers(state, demand, column), np.int64)
+    offering: Column = rows[state.fleet.matrix.capacity[rows, column] > 0]
+    return offering
 
 
 def scan_cost(state: State) -> int:
@@ -80,9 +120,7 @@ def largest_holders(
     if not len(rows):
         return []
     agents = state.allocations.table.columns["agent"][rows]
-    totals = np.zeros(int(agents.max()) + 1, np.int64)
-    # The cap keeps the sums from overflowing.
-    np.add.at(totals, agents, np.minimum(amounts, _AMOUNT_MAX // len(rows)))
+    totals = _sum_by(agents, amounts)
     chosen: list[int] = []
     while len(chosen) < HOLDERS_MAX and totals[largest := int(totals.argmax())]:
         chosen.append(largest)
@@ -92,6 +130,27 @@ def largest_holders(
         chosen.append(own)
     masks = (agents == agent for agent in chosen)
     return [_summarize(state, rows[mask], amounts[mask]) for mask in masks]
+
+
+def largest_agent_type(state: State, shortage: Shortage, view: TenantView | None) -> str | None:
+    """Return the agent type that holds the most, or None. All hidden ones count as one, named ""."""
+    work.spend(scan_cost(state))
+    rows, amounts = _holdings(state, shortage, view=None)
+    if not len(rows):
+        return None
+    types = state.allocations.table.columns["agent_type"][rows].astype(np.int64)
+    hidden = int(types.max()) + 1
+    if view is not None:
+        types[~view.allocation_mask(rows)] = hidden
+    largest = int(_sum_by(types, amounts).argmax())
+    return "" if largest == hidden else state.strings.text(largest)
+
+
+def _sum_by(groups: Column, amounts: Column) -> Column:
+    totals = np.zeros(int(groups.max()) + 1, np.int64)
+    # The cap keeps the sums from overflowing.
+    np.add.at(totals, groups, np.minimum(amounts, _AMOUNT_MAX // len(groups)))
+    return totals
 
 
 def all_holders_wait(state: State, shortage: Shortage) -> bool:
@@ -150,11 +209,7 @@ def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tupl
     table = state.allocations.table
     columns = table.columns
     used = slice(table.high_water)
-    kind = state.kinds.column(shortage.kind)
-    amounts = np.zeros(table.high_water, np.int64)
-    # Free rows and unused positions have the amount 0.
-    for position in range(int(columns["kind_count"][used].max(initial=0))):
-        amounts += columns["amounts"][used, position] * (columns["kinds"][used, position] == kind)
+    amounts = _amounts(state, shortage)
     mask = amounts > 0
     if shortage.quota:
         subtree = map(state.quotas.row, Scope((shortage.quota,)).quota_names(state))
@@ -165,6 +220,33 @@ def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tupl
         mask &= view.allocation_mask(used)
     rows = np.flatnonzero(mask)
     return rows, amounts[rows]
+
+
+def _amounts(state: State, shortage: Shortage) -> Column:
+    """Return each allocation row's amount of a shortage's kind, on its suppliers and models."""
+    table = state.allocations.table
+    columns = table.columns
+    used = slice(table.high_water)
+    # Free rows and unused positions have the amount 0.
+    if not shortage.kind:
+        return np.minimum(columns["amounts"][used, 0], 1)
+    kind = state.kinds.column(shortage.kind)
+    amounts = np.zeros(table.high_water, np.int64)
+    if kind >= 0 and kind not in state.kinds.supplied_columns():  # Only quotas count it.
+        owners, kinds, parts = charged_columns(state, np.flatnonzero(columns["amounts"][used, 0]))
+        np.add.at(amounts, owners[kinds == kind], parts[kinds == kind])
+        return amounts
+    for position in range(int(columns["kind_count"][used].max(initial=0))):
+        counts = columns["kinds"][used, position] == kind
+        if shortage.suppliers:
+            counts &= np.isin(columns["suppliers"][used, position], shortage.supplier_rows)
+        amounts += columns["amounts"][used, position] * counts
+    if shortage.models:
+        rows = np.flatnonzero(amounts)
+        is_model = state.fleet.model_mask(shortage.models)[columns["node"][rows]]
+        is_held = (columns["devices"][rows][:, None] >> np.arange(is_model.shape[1])) & 1
+        amounts[rows] = (is_held * is_model).sum(axis=1) * columns["device_amount"][rows]
+    return amounts
 
 
 def _summarize(state: State, rows: Column, amounts: Column) -> Holder:

@@ -7,8 +7,9 @@ admits the request once its rivals are gone.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import compress
 from typing import Final
 
@@ -19,7 +20,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import FIFO
 from raftalloc.core.model.events import Promised, Queued
-from raftalloc.core.model.quantities import NODE
+from raftalloc.core.model.quantities import GPU, NODE
 from raftalloc.core.model.records import AHEAD, FREE, OVERTAKING, BlockerSets, Change
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
@@ -27,21 +28,25 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
 from raftalloc.core.query.explain import PROMISED
+from raftalloc.core.query.holders import offering_providers
+from raftalloc.core.query.startable import obtainable_amounts
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import listing
 from raftalloc.core.scheduler.order.classes import outranks_wait, slot_classes
+from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
+from raftalloc.core.state.reservations.bookings import peak_amount
 from raftalloc.core.state.root import State
 
 LISTED_MAX: Final = 100
 NAMED_MAX: Final = 5
 FAMILIES_MAX: Final = 64
-"""Bucket families whose node constraints are checked. The others count as rivals."""
+"""Bucket families whose nodes and providers are checked. The others count as rivals."""
 WAITS: Final = "migrations and reservations"
 """The subject of an `AHEAD` change that counts these, and not requests."""
 
@@ -95,6 +100,8 @@ class _Contest:
         totals = demand.totals(self._members)
         columns = list(totals)
         self._needs = dict(zip(columns, buckets.needs(self._slots, columns).T, strict=True))
+        for column in filter(state.kinds.sums.__contains__, columns):
+            self._needs[column] = buckets.needs(self._slots, state.kinds.sums[column]).sum(axis=1)
         # Amounts do not describe the needs of alternatives, gang roles and topology rules.
         self._is_opaque = (buckets.has_alternatives | buckets.has_topology_rules)[self._slots] > 0
         waiting = [0] * len(buckets.status)
@@ -103,6 +110,7 @@ class _Contest:
                 waiting[pending.slot] += pending.remaining
         self._all_members = sum(waiting) + self._members
         counts = np.array(waiting, object)[self._slots]  # The products may exceed 64 bits.
+        self._waiting = counts
         self._all_needs: dict[int, int] = {
             column: amount + (counts * self._needs[column]).sum()
             for column, amount in totals.items()
@@ -114,7 +122,8 @@ class _Contest:
         request_id = self._queued.request_id
         ids = state.queue.columns.fields().request_id
         is_rival = self._by_request(self._shares_quota()) & (ids != request_id)
-        others = self._by_request(self._shares_nodes() | self._shares_providers())
+        on_providers = self._shares_providers()
+        others = self._by_request(on_providers | self._shares_nodes(among=~on_providers))
         others &= ~is_rival & (ids != request_id)
         # Planning starts is slow on a large fleet, so do it only if it can add a rival.
         if others.any() and (self._fleet_changes or self._depends_on_plans(ids[is_rival])):
@@ -184,24 +193,83 @@ class _Contest:
                 found |= shares
         return found
 
+    @cached_property
+    def _unbooked(self) -> Column:
+        """The free matrix, less the peak of the upcoming reservations of the requested kinds."""
+        state = self._state
+        free = state.fleet.matrix.free
+        if not state.reservations.any_upcoming():
+            return free
+        free = free.copy()
+        for name in work.counted(state.reservations.upcoming_suppliers(), 50 * len(self._needs)):
+            if (row := state.fleet.row(name)) < 0:
+                continue
+            booked = state.reservations.bookings.on_row(row)
+            is_upcoming = booked.start_ms > 0
+            for column in self._needs:
+                free[row, column] -= peak_amount(
+                    booked.where(is_upcoming & (booked.slot == column))
+                )
+        return free
+
     def _shares_providers(self) -> Mask:
         state = self._state
-        free = self._state.fleet.matrix.free
+        free = self._unbooked
         scarce = [
             column
             for column, _ in self._demand.provider_parts
-            if state.reservations.any_upcoming()
-            or int(free[ready_providers(state, self._demand, column), column].max(initial=0))
+            if int(free[ready_providers(state, self._demand, column), column].max(initial=0))
             < self._all_needs[column]
         ]
-        return self._needs_any(scarce)
+        found = self._needs_any(scarce)
+        if any(each.what == records.ADD for each in self._changes):
+            return found
+        own = {column: offering_providers(state, self._demand, column) for column in scarce}
+        for head, is_family in self._families(found):
+            other = feasibility.compile_pending(state, head)
+            shared = (np.isin(own[each], offering_providers(state, other, each)) for each in scarce)
+            if not any(each.any() for each in shared):
+                found &= ~is_family
+        return found
 
-    def _shares_nodes(self) -> Mask:
+    def _families(self, among: Mask) -> Iterator[tuple[Queued, Mask]]:
+        """Group buckets by agent type, kinds and choice of suppliers. Yield a request of each group."""
+        types = self._buckets.agent_type[self._slots]
+        families = self._buckets.shape[self._slots] * (types.max(initial=0) + 1) + types
+        among = among & ~self._is_opaque
+        positions = np.flatnonzero(among)
+        _, first = np.unique(families[positions], return_index=True)
+        for position in work.counted(positions[first][:FAMILIES_MAX].tolist(), 50):
+            yield self._head(position), among & (families == families[position])
+
+    def _count_startable(self, among: Mask) -> int:
+        """Bound the members of some buckets that their providers and quotas may admit."""
+        state = self._state
+        requests = state.queue.requests
+        planned = [requests[each].slot for each in state.planned_starts.by_id if each in requests]
+        is_old = slot_classes(state) == OVERDUE
+        if ageing_ms := state.queue.settings.ageing_ms:
+            is_old |= self._buckets.queued_ms <= state.now_ms - ageing_ms
+        found = among & (self._waiting > 0)
+        members = int(self._waiting[found].sum())
+        for head, is_family in self._families(found):
+            slots = self._slots[is_family]
+            most = waiting = int(self._waiting[is_family].sum())
+            may_hold = bool(is_old[slots].any())
+            for column, amount in obtainable_amounts(state, head, self._changes, may_hold=may_hold):
+                if least := int(self._buckets.needs(slots, [column]).min()):
+                    most = min(most, amount // least)
+            # A plan keeps capacity for a request that cannot start yet.
+            most += sum(self._buckets.members.item(slot) for slot in planned if slot in slots)
+            members -= max(waiting - most, 0)
+        return members
+
+    def _shares_nodes(self, among: Mask) -> Mask:
         state = self._state
         fleet = self._state.fleet
         demand = self._demand
         columns = [column for column, _ in demand.node_parts]
-        found = self._needs_any(columns)
+        found = self._needs_any(columns) & among
         nodes = feasible_nodes(state, FreeCapacity(state), demand)
         is_changed = False
         for change in self._fleet_changes:
@@ -211,29 +279,39 @@ class _Contest:
                 return found
             if change.subject and fleet.is_node[row := fleet.row(change.subject)]:
                 nodes[row] = is_changed = True
-        if not is_changed and self._has_room_for_all(nodes):
+        if not is_changed and self._has_room_for_all(nodes, found):
             return np.zeros_like(found)
-        families = self._buckets.family[self._slots]
-        positions = np.flatnonzero(found & ~self._is_opaque)
-        _, first = np.unique(families[positions], return_index=True)
-        for position in work.counted(positions[first][:FAMILIES_MAX].tolist(), 50):
-            other = feasibility.compile_pending(state, self._head(position))
+        for head, is_family in self._families(found):
+            other = feasibility.compile_pending(state, head)
             usable = nodes & matching_nodes(state, other)
             if other.gpu:
                 usable &= fleet.model_mask(other.models).any(axis=1)
             if not usable.any():
-                found &= families != families[position]
+                found &= ~is_family
         return found
 
-    def _has_room_for_all(self, nodes: Mask) -> bool:
+    def _has_room_for_all(self, nodes: Mask, others: Mask) -> bool:
+        """Return whether the request fits, wherever the members of the buckets `others` are placed."""
         demand = self._demand
-        free = self._state.fleet.matrix.free
-        if self._state.reservations.any_upcoming() or self._members > 1:
+        if self._members > 1:
             return False
-        is_ample = nodes & (not (demand.gpu or self._is_opaque.any()))
-        for column, _ in demand.node_parts:
-            is_ample &= free[:, column] >= self._all_needs[column]
-        return bool(is_ample.any() or nodes.sum() >= self._all_members)
+        free = self._unbooked
+        members = self._count_startable(others)
+        is_countable = not (demand.gpu or self._is_opaque.any())
+        is_ample = nodes & is_countable
+        # The members that it takes to leave a node too little for the request.
+        to_fill = nodes * (members + 1 if is_countable else 1)
+        for column, amount in demand.node_parts:
+            spare = free[:, column] - amount
+            needs = self._needs[column][others]
+            is_ample &= spare >= (self._waiting[others] * needs).sum()
+            to_fill[spare < 0] = 0
+            if needs.any():
+                to_fill = np.minimum(to_fill, spare.clip(0) // needs.max() + 1)
+        if demand.gpu:  # Totals do not show which cards are booked.
+            column = self._state.kinds.column(GPU)
+            to_fill[free[:, column] < self._state.fleet.matrix.free[:, column]] = 0
+        return bool(is_ample.any() or to_fill.sum() > members)
 
     def _depends_on_plans(self, leaving: Column) -> bool:
         """Return whether planned starts block the request, or change when `leaving` do."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import islice
 from typing import Final, TypedDict, Unpack
 
@@ -30,6 +30,7 @@ from raftalloc.core.model.records import (
     Utilization,
 )
 from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
+from raftalloc.core.query.budget_renewal import renewal_ms
 from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.quota.spending import held_for_calls
 from raftalloc.core.scheduler.order import listing
@@ -270,11 +271,22 @@ def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequ
 
 
 def queue(
-    state: State, *, after: int = 0, limit: int = 100, view: TenantView | None = None
+    state: State,
+    *,
+    after: int = 0,
+    limit: int = 100,
+    view: TenantView | None = None,
+    slots: Container[int] | None = None,
 ) -> list[QueueRow]:
-    """Return a page of the queue in service order, after position `after`. O(n log n)."""
+    """Return a page of the queue in service order, after position `after`. O(n log n).
+
+    `slots` selects the requests of some buckets.
+    """
     classes = listing.classes_in_order(state)
     order: Iterable[tuple[int, int]] = islice(enumerate(classes, 1), min(after, len(classes)), None)
+    if slots is not None:
+        requests = state.queue.requests
+        order = (each for each in work.counted(order, 1) if requests[each[1]].slot in slots)
     if view is not None:
         order = (each for each in work.counted(order, 3) if view.sees_id(each[1]))
     rows = []
@@ -507,7 +519,7 @@ def _budget_record(state: State, row: int, account: Account, workflow: str = "")
         budget,
         spent,
         left,
-        account.renews_ms(now_ms),
+        renewal_ms(account, now_ms),
         account.exhaustion_ms(now_ms),
         committed,
         workflow,

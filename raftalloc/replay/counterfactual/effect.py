@@ -14,7 +14,12 @@ from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.scheduling import blockers
 from raftalloc.core.model.scheduling.blockers import Blocker
 from raftalloc.errors import Compacted, InvalidRequest
-from raftalloc.replay.counterfactual.relief import CAPACITY_CAUSES, QUOTA_CAUSES, Relief
+from raftalloc.replay.counterfactual.relief import (
+    CAPACITY_CAUSES,
+    QUOTA_CAUSES,
+    ProviderRelief,
+    Relief,
+)
 from raftalloc.replay.counterfactual.runner import ASSUMPTIONS, Overrides, evaluate
 from raftalloc.values.quantities import parse_amount, to_whole_units
 
@@ -67,12 +72,13 @@ class ReplayEffect:
 
 
 class _Outcomes:
-    """Follows the requests for the bottleneck's kind, and for any quota, pool or models of it."""
+    """Follows the requests for the bottleneck's kind, and for any quota, pool, models or providers of it."""
 
     def __init__(self, bottleneck: analytics_pb2.Bottleneck) -> None:
         self._kind, self._models = bottleneck.kind, set(bottleneck.gpu_models)
         self._quota = bottleneck.name if bottleneck.cause in QUOTA_CAUSES else ""
         self._pool = bottleneck.name if bottleneck.cause == blockers.POOL else ""
+        self._providers = set(bottleneck.providers)
         self._waits = WaitHistogram()
         self._queued_ms: dict[int, int] = {}
         self._granted = self._rejected = 0
@@ -124,7 +130,13 @@ class _Outcomes:
             and (not self._quota or self._quota in state.tenant_names(request.agent_type))
             and self._pool in ("", requested_pool(terms))
             and (not self._models or self._models == set(terms.gpu_models))
+            and not self._names_other_providers(state, terms.terms.providers)
         )
+
+    def _names_other_providers(self, state: State, names: Sequence[str]) -> bool:
+        named = filter(None, map(state.fleet.find, names))
+        offering = {each.node_id for each in named if self._kind in dict(each.capacity)}
+        return bool(self._providers and offering) and offering.isdisjoint(self._providers)
 
 
 def can_replay(bottleneck: analytics_pb2.Bottleneck) -> bool:
@@ -160,7 +172,11 @@ async def replay_relief(
     amount = parse_amount(blocker.kind, increase, field="increase")
     if blocker.kind == GPU and blocker.type in CAPACITY_CAUSES and amount % DEVICE_UNITS:
         raise InvalidRequest("increase", "is not a whole number of GPUs", "round it up")
-    relief = Relief(blocker, amount, bottleneck.like_node, bottleneck.add_nodes)
+    relief = (
+        ProviderRelief(blocker, amount, bottleneck.providers[0])
+        if bottleneck.providers
+        else Relief(blocker, amount, bottleneck.like_node, bottleneck.add_nodes)
+    )
     before = _Outcomes(bottleneck)
     after = _Outcomes(bottleneck)
     start = await _find_start(source, from_ms)

@@ -6,9 +6,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.decide.quotas import current_quota_node
-from raftalloc.core.model.commands import ApplyQuotas, RegisterNode, SetQuota
+from raftalloc.core.model.commands import ApplyQuotas, MergeNode, RegisterNode, SetQuota
+from raftalloc.core.model.fleet import node_layers
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.scheduling import blockers
 from raftalloc.errors import InvalidRequest
 
@@ -127,6 +129,42 @@ class Relief:
         if kind in dict(amounts):
             self.applied = f"quota {self.blocker.name} keeps the increase through later changes"
         return tuple((name, amount + self.amount * (name == kind)) for name, amount in amounts)
+
+
+class ProviderRelief(Relief):
+    """An increase of one provider. A copy would not serve the requests that name it."""
+
+    def __init__(self, blocker: Blocker, amount: int, provider: str) -> None:
+        super().__init__(blocker, amount)
+        self._provider = provider
+        self._recorded: NodeRegistered | None = None
+
+    def install_commands(self, state: State) -> list[Command]:
+        found = None if self._recorded else state.fleet.find(self._provider)
+        return [self._enlarge(found)] if found else []
+
+    def preserve(self, command: Command) -> Command:
+        """Rewrite a recorded registration so that it keeps the increase."""
+        if not isinstance(command, RegisterNode | MergeNode) or command.node_id != self._provider:
+            return command
+        if isinstance(command, RegisterNode):
+            return self._enlarge(node_layers.from_plain_command(command))
+        merged = node_layers.merge(self._recorded, command)
+        return command if isinstance(merged, Rejection) else self._enlarge(merged)
+
+    def _enlarge(self, node: NodeRegistered) -> RegisterNode:
+        self._recorded = node
+        kind = self.blocker.kind
+        capacity = dict(node.capacity)
+        if kind in capacity:
+            capacity[kind] += self.amount
+            self.applied = f"the {kind} is added to {node.node_id}"
+        return replace(
+            _copy(node, 0),
+            node_id=node.node_id,
+            capacity=tuple(capacity.items()),
+            static=node.static,
+        )
 
 
 def _copy(node: NodeRegistered, number: int) -> RegisterNode:

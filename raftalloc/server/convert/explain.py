@@ -10,6 +10,7 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.analytics.analysis.wording import describe_names
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.codec.entries import decode_block
 from raftalloc.core.decide.allocations import to_queued
@@ -27,11 +28,12 @@ from raftalloc.core.model.quotas.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.rejections import (
     POOL_DEDICATED,
     RESERVATION_EXHAUSTED,
-    RESERVATION_NOT_OPEN,
 )
+from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.query import explain, views
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.query.holders import fleet_shortage
 from raftalloc.core.query.own_reservations import find_drawable
 from raftalloc.core.query.rivals import add_rivals, name_rivals
 from raftalloc.core.quota import checks, durations
@@ -81,7 +83,6 @@ _ROOT_REMEDY: Final = "raise the nominal quota of {subject} by {amount}"
 _BLOCKER_MESSAGES: Final = {
     POOL_DEDICATED: "pool {subject} is dedicated to other quotas",
     AWAITING_NODE: "elastic pool {subject} can add a node for it, if `raftalloc autoscale` is running",
-    RESERVATION_NOT_OPEN: "reservation {subject} is not open",
 }
 
 
@@ -92,8 +93,12 @@ def for_request(
     result = explain.explain(state, command, principal=principal)
     if durations.check_request(state, command):  # No change to the fleet would admit it.
         return build_response(result, records.BlockerSets((), ()), index)
-    queued = to_queued(state, durations.with_default(state, command), Origin(principal))
-    return build_response(result, _analyze(state, queued), index)
+    return _respond(state, as_queued(state, command, principal), result, index)
+
+
+def as_queued(state: State, command: Allocate, principal: str) -> Queued:
+    """Return a hypothetical request as it would be queued."""
+    return to_queued(state, durations.with_default(state, command), Origin(principal))
 
 
 def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.ExplainResponse | None:
@@ -101,7 +106,22 @@ def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.Expl
     result = explain.explain_pending(state, request_id)
     if result is None:
         return None
-    return build_response(result, _analyze(state, state.queue.requests[request_id].queued), index)
+    return _respond(state, state.queue.requests[request_id].queued, result, index)
+
+
+def _respond(
+    state: State, queued: Queued, result: records.Explanation, index: int
+) -> allocator_pb2.ExplainResponse:
+    """Build the response, and name the request's providers: the rest of the fleet may have plenty."""
+    response = build_response(result, _analyze(state, queued), index)
+    for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
+        if blocker.code == explain.NO_PROVIDER and not blocker.alternative:
+            rows = fleet_shortage(state, queued, blocker.kind).supplier_rows
+            if names := describe_names(
+                sorted(state.fleet.ids[row] for row in rows), NODES_NAMED_MAX
+            ):
+                blocker.message = blocker.message.replace("the fleet", names, 1)
+    return response
 
 
 def _analyze(state: State, queued: Queued) -> records.BlockerSets:

@@ -17,7 +17,7 @@ from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.query.explain_overtaking import overtaking_blockers
-from raftalloc.core.query.holders import Shortage
+from raftalloc.core.query.holders import fleet_shortage
 from raftalloc.core.quota.agent_types import match_agent_type, merged_type
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.errors import InvalidRequest, Rejected
@@ -37,6 +37,7 @@ from raftalloc.server.convert.largest_first import sort_largest_first
 from raftalloc.server.convert.request_cache import RequestCache, fit_to_state
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.item_counts import BATCH_MAX
+from raftalloc.server.servicers import shortages
 from raftalloc.server.servicers.holders import HolderFinder, add_to_explanation
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
@@ -51,12 +52,14 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.events import Queued
     from raftalloc.core.model.records import PendingRequestView
     from raftalloc.core.state.root import State
     from raftalloc.server.convert.placement import DefaultPolicy
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.servicers.notices import NoticesServicer
+    from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import ProposalResult
     from raftalloc.service.reads.estimates import Estimator
@@ -82,6 +85,7 @@ class AllocatorServicer:
         *,
         engine: Engine,
         writer: Writer,
+        clock: ClusterClock,
         queries: HistoryQueries,
         default_policy: DefaultPolicy,
         estimates: Estimator,
@@ -92,6 +96,7 @@ class AllocatorServicer:
         """Create the servicer. Explaining past decisions requires `historical` and `owners`."""
         self._engine = engine
         self._writer = writer
+        self._clock = clock
         self._queries = queries
         self._default_policy = default_policy
         self._cache = RequestCache(default_policy)
@@ -287,6 +292,7 @@ class AllocatorServicer:
             check_simulated(call, state, command)
             answer = explain.for_request(state, command, call.principal, index)
             if answer.verdict == answer.VERDICT_MUST_WAIT and not request.without_estimate:
+                self._add_shortages(answer, explain.as_queued(state, command, call.principal), call)
                 encoded = encode_hypothetical(command, call.principal)
                 outlook = await self._estimates.get_outlook((), encoded, call.timeout_seconds)
                 answer.estimate.CopyFrom(responses.outlook_to_proto(outlook, HYPOTHETICAL))
@@ -298,9 +304,10 @@ class AllocatorServicer:
             if explanation is None:
                 return await self._explain_decided_request(subject_id, call)
             state = self._engine.state
-            requester = state.queue.requests[subject_id].queued.agent_id
-            add_to_explanation(state, explanation, requester, call.view(state))
+            queued = state.queue.requests[subject_id].queued
+            add_to_explanation(state, explanation, queued, call.view(state))
             if not request.without_estimate:
+                self._add_shortages(explanation, queued, call)
                 outlook = await self._estimates.get_outlook(
                     [subject_id], timeout=call.timeout_seconds
                 )
@@ -309,6 +316,14 @@ class AllocatorServicer:
         event_index = validation.optional_id("event_index", request.event_index)
         sequence = validation.int_in_range("event_sequence", request.event_sequence, 0, EVENTS_MAX)
         return await self._explain_event(event_index, sequence, call)
+
+    def _add_shortages(
+        self, answer: allocator_pb2.ExplainResponse, queued: Queued, call: Call
+    ) -> None:
+        if answer.verdict == answer.VERDICT_MUST_WAIT:
+            state = self._engine.state
+            now_ms = max(state.now_ms, self._clock.now_ms())
+            answer.shortages.extend(shortages.of_request(state, queued, call.view(state), now_ms))
 
     async def _check_visible(self, field: str, subject_id: int, call: Call) -> None:
         """Reject another tenant's ID exactly as if it were unknown."""
@@ -386,7 +401,8 @@ class AllocatorServicer:
             message.overtaken = "; ".join(blocker.message for blocker in blockers)
             requester = found.queued.agent_id
             for kind, _ in found.queued.demand:
-                message.holders.append(self._holders.find(state, Shortage(kind), requester, call))
+                shortage = fleet_shortage(state, found.queued, kind)
+                message.holders.append(self._holders.find(state, shortage, requester, call))
         return message
 
 

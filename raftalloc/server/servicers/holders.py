@@ -25,6 +25,7 @@ from raftalloc.core.query.holders import (
     Shortage,
     all_holders_wait,
     find_shortage,
+    fleet_shortage,
     is_ordinary_wait,
     largest_holders,
     scan_cost,
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from raftalloc.core.access.authority import Authority
     from raftalloc.core.access.scope import Scope
     from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.core.model.events import Queued
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
     from raftalloc.server.convert.batch_request import ParsedBatch
@@ -87,7 +89,7 @@ class HolderFinder:
             return
         command = envelope.command
         assert isinstance(command, Allocate)
-        if shortage := find_shortage(command, outcome.rejection):
+        if shortage := find_shortage(state, command, envelope.origin, outcome.rejection):
             reason.holders.CopyFrom(self.find(state, shortage, command.agent_id, call))
 
     def add_to_batch(
@@ -120,7 +122,7 @@ class HolderFinder:
             return last.for_requester(requester)
         is_recent = last is not None and state.now_ms - last.at_ms < RECENT_MS
         if self._take_credit(state, reserve=CREDIT_MAX // 2 if is_recent else 0):
-            found = _scan(state, shortage, requester, view)
+            found = scan_holders(state, shortage, requester, view)
             extra_agent = requester if len(found.agents) > HOLDERS_MAX else ""
             result = _Result(found, state.index, state.now_ms, extra_agent)
         elif last is not None:
@@ -144,12 +146,13 @@ class HolderFinder:
 
 
 def add_to_explanation(
-    state: State, explanation: ExplainResponse, requester: str, view: TenantView | None
+    state: State, explanation: ExplainResponse, queued: Queued, view: TenantView | None
 ) -> None:
     """Add the holders of the first kind that blocks, and any sign of a deadlock.
 
     The explanation itself costs more than these scans.
     """
+    requester = queued.agent_id
     for blocker in (each for each in explanation.blockers if each.kind):
         shortage = Shortage(
             requested_kind(blocker.kind),
@@ -157,7 +160,8 @@ def add_to_explanation(
             agent_id=requester if blocker.rule == "agent" else "",
         )
         if not explanation.HasField("holders"):
-            explanation.holders.CopyFrom(_scan(state, shortage, requester, view))
+            held = shortage if shortage.quota else fleet_shortage(state, queued, shortage.kind)
+            explanation.holders.CopyFrom(scan_holders(state, held, requester, view))
         if blocker.code in _SHORTAGE_CODES and all_holders_wait(state, shortage):
             explanation.possible_deadlock = explanation.possible_deadlock or (
                 f"possible deadlock: every agent that holds this {shortage.kind} is waiting for more; "
@@ -181,7 +185,7 @@ def _reason(reply: AllocateResponse) -> types_pb2.Rejection | None:
     return queued.why if queued.HasField("why") else None
 
 
-def _scan(
+def scan_holders(
     state: State, shortage: Shortage, requester: str, view: TenantView | None
 ) -> types_pb2.Holders:
     message = types_pb2.Holders(kind=shortage.kind)

@@ -10,10 +10,12 @@ from raftalloc.core.query import views
 from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.server import validation
 from raftalloc.server.convert import responses
+from raftalloc.server.servicers import shortages
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.estimates import Estimator
 
@@ -21,21 +23,27 @@ if TYPE_CHECKING:
 class QueueServicer:
     """See protos/raftalloc/api/v1/queue.proto. Simple writes are defined in `WRITE_RPCS`."""
 
-    def __init__(self, *, engine: Engine, writer: Writer, estimates: Estimator) -> None:
+    def __init__(
+        self, *, engine: Engine, writer: Writer, clock: ClusterClock, estimates: Estimator
+    ) -> None:
         self._estimates = estimates
         self._engine = engine
+        self._clock = clock
         writer.add_handlers(self, "Queue")
 
     async def GetQueue(
         self, request: queue_pb2.GetQueueRequest, call: Call
     ) -> queue_pb2.GetQueueResponse:
-        """Return the queue settings and length, and optionally the backlog."""
+        """Return the queue settings and length, and optionally the shortages and the backlog."""
         state = self._engine.state
         response = queue_pb2.GetQueueResponse(
             settings=responses.queue_settings_to_proto(state.queue.settings),
             waiting_count=state.pending_count(),
             index=self._engine.index,
         )
+        if request.with_shortages:
+            now_ms = max(state.now_ms, self._clock.now_ms())
+            shortages.add_to_queue(state, response, call.view(state), now_ms, request.supplier)
         if not request.with_backlog:
             return response
         for total in sum_backlog(state, call.view(state), request.excluded_workflow_id):
@@ -54,7 +62,10 @@ class QueueServicer:
         limit = validation.page_size(request.page_size)
         after = validation.optional_id("page_after", request.page_after)
         state = self._engine.state
-        rows = views.queue(state, after=after, limit=limit + 1, view=call.view(state))
+        view = call.view(state)
+        shortage_id = request.shortage_id
+        slots = shortages.waiting_slots(state, view, shortage_id) if shortage_id else None
+        rows = views.queue(state, after=after, limit=limit + 1, view=view, slots=slots)
         response = queue_pb2.ListQueueResponse(
             rows=[responses.queue_row_to_proto(row) for row in rows[:limit]],
             next_page_after=rows[limit - 1].request.position if len(rows) > limit else 0,

@@ -21,6 +21,7 @@ from raftalloc.core.model.throttling.throttle import (
     DrawRate,
     Throttled,
 )
+from raftalloc.core.query.budget_renewal import with_renewal
 from raftalloc.core.query.throttle import explain, limit_statuses
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.throttle import retries
@@ -104,7 +105,7 @@ class ThrottleReads:
         check_simulated(call, state, AcquirePermit(caller, "", cost))
         found = explain(state, caller, cost, call.principal, self._now_ms(), self._visibility(call))
         if isinstance(found, Rejection):
-            raise rejection_to_error(found)
+            raise rejection_to_error(with_renewal(state, caller, call.principal, found))
         return pb.ExplainThrottleResponse(
             throttled=responses.throttled_to_proto(state, found.name, found.throttled),
             limits=map(responses.status_to_proto, found.limits),

@@ -481,6 +481,7 @@ def _build_servicers(
         "Allocator": AllocatorServicer(
             engine=engine,
             writer=writer,
+            clock=components.clock,
             queries=components.queries,
             default_policy=parse_default_policy(config.placement.policy),
             historical=historical,
@@ -511,7 +512,9 @@ def _build_servicers(
             defaults=quota_defaults(config),
             spending=components.spending,
         ),
-        "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
+        "Queue": QueueServicer(
+            engine=engine, writer=writer, clock=components.clock, estimates=components.estimates
+        ),
         "Events": EventsServicer(
             watches=components.watches,
             rollups=rollups,

@@ -92,6 +92,7 @@ def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapp
         "Allocator": AllocatorServicer(
             engine=engine,
             writer=writer,
+            clock=cast("ClusterClock", view),
             queries=cast("HistoryQueries", view),
             default_policy=default_policy,
             estimates=estimates,
@@ -103,7 +104,9 @@ def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapp
             engine=engine, writer=writer, ticker=cast("Ticker", view), heartbeat_timeout_ms=0
         ),
         "Quotas": QuotasServicer(engine=engine, writer=writer),
-        "Queue": QueueServicer(engine=engine, writer=writer, estimates=estimates),
+        "Queue": QueueServicer(
+            engine=engine, writer=writer, clock=cast("ClusterClock", view), estimates=estimates
+        ),
         "Throttle": ThrottleReads(engine=engine, cluster_clock=cast("ClusterClock", view)),
         "Simulation": WhatIfServicer(view, default_policy=default_policy),
     }

@@ -354,7 +354,10 @@ def test_a_wait_for_quota_is_a_shortage_of_the_quota_only():
             {"gpu": 8000, "count": 5, "gang": True},
             "correct the gangs, or add nodes until 5 members fit (8 GPUs each)",
         ),
-        ({"db_connections": 30_000}, "add 30 connections of db_connections"),
+        (
+            {"db_connections": 30_000},
+            "add 30 connections of db_connections to db, if it can serve that much",
+        ),
         ({"gpu": 16_000}, "correct the requests, or add a node that matches them (16 GPUs)"),
         (
             {"cpu": 8000, **for_pool("cloud")},

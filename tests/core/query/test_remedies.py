@@ -253,6 +253,7 @@ def follow_remedies(seed):
 
 
 SEEDS_BY_SIDE_EFFECT = {
+    "hold_awaiting_a_provider": 58,
     "new_plan": 158,
     "freed_plan": 174,
     "uncontested_kind": 283,

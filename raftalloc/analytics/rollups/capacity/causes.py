@@ -1,7 +1,7 @@
 """Find the reason that the fleet cannot place a request now.
 
 Causes are blockers, with more types than the scheduler records. A GPU shortage has the requested
-models as its scope.
+models as its scope, and that of a cluster-wide kind has the providers that the request may use.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ LACKING: Final = (blockers.RESOURCE, blockers.POOL, blockers.DEDICATED_POOL)
 """The causes that only more capacity removes."""
 FLEET_CAUSES: Final = (*LACKING, RESERVED, OUT_OF_SERVICE, FRAGMENTED, SCALING)
 QUOTA_CAUSES: Final = (blockers.QUOTA, blockers.AGENT_LIMIT, blockers.BORROWING, blockers.BUDGET)
+PROVIDERS_MAX: Final = 100
 FRAGMENTED_SHARE: Final = 0.25
 """A full fleet has scraps on every node. Less free capacity than this is not fragmentation."""
 
@@ -51,6 +52,28 @@ def name_cause(cause_type: str, kind: str, need: Need) -> Blocker:
         cause_type = blockers.POOL if need.pool else blockers.RESOURCE
     models = sorted(need.gpu_models) if kind == GPU else []
     return Blocker(cause_type, kind, SCOPE_SEPARATOR.join([need.pool, *models]))
+
+
+def with_providers(
+    inventory: Inventory, cause: Blocker, need: Need, path: Sequence[str]
+) -> Blocker:
+    """Name the providers in the cause, if it is a shortage of a cluster-wide kind."""
+    is_requested = cause.type in FLEET_CAUSES and need.amount(cause.kind)
+    if not is_requested or inventory.scope(cause.kind) == NODE:
+        return cause
+    rows = Candidates(inventory, need, cause.kind, inventory.open_to(path)).rows
+    names = sorted(inventory.fleet.ids[row] for row in rows)[:PROVIDERS_MAX]
+    return cause._replace(name=SCOPE_SEPARATOR.join([cause.name, *names]))
+
+
+def providers_of(cause: Blocker) -> list[str]:
+    has_providers = cause.type in FLEET_CAUSES and cause.kind != GPU
+    return cause.name.split(SCOPE_SEPARATOR)[1:] if has_providers else []
+
+
+def without_providers(cause: Blocker) -> Blocker:
+    pool = cause.name.partition(SCOPE_SEPARATOR)[0]
+    return cause._replace(name=pool) if providers_of(cause) else cause
 
 
 def find_shortage(

@@ -192,6 +192,7 @@ class Inventory:
         mask: Array = fleet.matrix.capacity[:, self.kinds[kind]] > 0
         pool = (Constraint(POOL_ATTRIBUTE, IN, (need.pool,)),) if need.pool else ()
         if self.scope(kind) != NODE:
+            mask &= self._chosen_providers(need, mask)
             own: Array = mask & fleet.constraint_mask(pool)
             return own if need.pool in self.pools and own.any() else mask
         mask &= fleet.constraint_mask(need.constraints + pool)
@@ -199,6 +200,16 @@ class Inventory:
         if need.amount(GPU):
             mask &= fleet.model_mask(*need.cards).any(axis=1)
         return mask
+
+    def _chosen_providers(self, need: Need, offering: Array) -> Array:
+        """Apply a request's names and constraints, as `placement.providers` does."""
+        choices = [self.mask(need.providers)]
+        if all(self.scope(kind) != NODE for kind, _ in need.demand):
+            choices.append(self.fleet.constraint_mask(need.constraints))
+        for choice in choices:
+            if (offering & choice).any():
+                offering = offering & choice
+        return offering
 
     def events(self) -> Iterator[Event]:
         """Yield the events that rebuild the pools and nodes."""

@@ -13,18 +13,21 @@ from raftalloc.core.model.events import Queued, Refused
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
-from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.resources.sum_kinds import amount_against
 from raftalloc.core.model.scheduling.blockers import refused_blocker
 from raftalloc.core.model.scheduling.placement_spec import Toleration
 
 _EXACT_COMMANDS: Final = 32
 """Beyond this many in one entry, equal rejections are taken to be of equal requests."""
+_PROVIDERS_KEY: Final = "\tproviders"
+"""Matches no taint, since names cannot contain control characters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """One member's requirements. `members` must start together. Stored: only append fields.
+    """One member's requirements. `members` must start together. Stored.
 
+    Older releases fail on a new field, so the named providers are stored as a toleration.
     `duration_ms` is set only in the samples of requests that a reservation blocked.
     """
 
@@ -40,13 +43,14 @@ class Need:
     @classmethod
     def of(cls, request: Allocate | Queued) -> Need:
         terms = request.terms
+        named = (Toleration(_PROVIDERS_KEY, terms.providers),) if terms.providers else ()
         return cls(
             request.demand,
             requested_pool(request),
             request.gpu_models,
             (terms.gang_min or request.count) if request.gang else 1,
             request.constraints,
-            terms.tolerations,
+            terms.tolerations + named,
             gpu_memory_mib=terms.gpu_memory_mib,
         )
 
@@ -62,8 +66,12 @@ class Need:
         """The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
         return self.gpu_models, (self.gpu_memory_mib, CARD_MIB_MAX) if self.gpu_memory_mib else ()
 
+    @property
+    def providers(self) -> tuple[str, ...]:
+        return next((each.values for each in self.tolerations if each.key == _PROVIDERS_KEY), ())
+
     def amount(self, kind: str) -> int:
-        return dict(self.demand).get(requested_kind(kind), 0)
+        return amount_against(self.demand, kind)
 
 
 def rejected_requests(

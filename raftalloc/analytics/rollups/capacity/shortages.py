@@ -32,7 +32,7 @@ from raftalloc.analytics.rollups.labels import Labels
 from raftalloc.analytics.rollups.measures import BLOCKER, CAUSE, EPOCH, FLEET, NEED, PATH, POOL
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import Queued, Refused
-from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.quantities import GPU, NODE
 from raftalloc.core.model.resources.card_memory import share_of
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.scheduling import blockers
@@ -263,7 +263,9 @@ class Shortages:
         )
         if unbooked < need.members <= free:
             return Shortage(name_cause(causes.RESERVED, recorded.kind, need), segment)
-        if other := ahead.get(segment):
+        # Providers share a segment, but not a queue.
+        is_on_nodes = inventory.scope(recorded.kind) == NODE
+        if is_on_nodes and (other := ahead.get(segment)):
             return Shortage(name_cause(other.cause.type, other.cause.kind, need), segment)
         # The fold does not follow single devices or topology rules, so trust the scheduler.
         return Shortage(recorded, segment)
@@ -290,7 +292,12 @@ class Shortages:
 
     def _label(self, form: Form, verdict: Verdict, duration_ms: int = 0) -> dict[str, Value]:
         need = Need.decode(form.need)
-        stored = self._stored_needs.setdefault(verdict.cause, {})
+        short = verdict.shortage.cause if verdict.shortage else verdict.cause
+        # Only `FLEET` names providers. Older releases would take those in `CAUSE` for GPU models.
+        named = causes.with_providers(self._inventory, short, need, self._path(form))
+        stored = self._stored_needs.setdefault(
+            named if short == verdict.cause else verdict.cause, {}
+        )
         if verdict.cause.type == causes.RESERVED:
             form = form._replace(need=replace(need, duration_ms=duration_ms).encode())
         size = measures.bucket_bound(need.amount(verdict.cause.kind) * need.members)
@@ -303,7 +310,7 @@ class Shortages:
             measures.BUCKET: str(size),
             BLOCKER: form.recorded,
             CAUSE: verdict.cause.encode(),
-            FLEET: verdict.shortage.cause.encode() if verdict.shortage else "",
+            FLEET: named.encode() if verdict.shortage or named != short else "",
             measures.SHORT_POOL: verdict.shortage.segment.pool if verdict.shortage else "",
             NEED: form.need if form.need in stored else "",
         }

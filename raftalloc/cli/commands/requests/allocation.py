@@ -295,7 +295,8 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
     response = connection.call(call)
 
     def print_text() -> None:
-        output.print_table(allocation_table(response.allocations, cards))
+        is_present = not (request.at_index or request.at_time_ms)
+        output.print_table(allocation_table(response.allocations, cards, with_age=is_present))
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 

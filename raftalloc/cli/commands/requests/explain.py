@@ -100,6 +100,7 @@ def _parse_event(text: str) -> allocator_pb2.ExplainRequest:
 
 
 def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
+    _print_shortages(response)
     if response.HasField("decision"):
         _print_decision(response)
     else:
@@ -146,6 +147,20 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         output.print_line(f"smallest change that would let it start{suffix}: {changes}")
     if response.HasField("estimate"):
         _print_estimate(response.estimate)
+
+
+def _print_shortages(response: allocator_pb2.ExplainResponse) -> None:
+    """Print each shortage with its holders. A server before 0.8.0 sends none."""
+    for shortage in response.shortages:
+        output.print_line(shortage.message)
+        for holder in shortage.holders.agents:
+            count = holder.allocations_count
+            which = f"{count:,} allocations, oldest" if count > 1 else "allocation"
+            since = _format_second(holder.granted_ms)
+            output.print_line(
+                f"  {holder.agent_id} holds {_format_amount(shortage.kind, holder.amount)}",
+                note=f"{which} {holder.allocation_id}, since {since}",
+            )
 
 
 def _print_causes(response: allocator_pb2.ExplainResponse) -> None:

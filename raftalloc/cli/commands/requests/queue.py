@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,7 +14,11 @@ from raftalloc.cli.commands.requests.explain import RANGE_BASIS, RANGE_NOT_READY
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.job.labels import job_columns
 from raftalloc.client.model.queue import build_set_queue_request
+from raftalloc.errors import InvalidRequest
 from raftalloc.values.settings import QUEUE_BOUNDS, Backfill, Order, Preemption, Reclaim, Reset
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="List pending requests and configure scheduling.")
 
@@ -163,7 +168,7 @@ def list_queue(
     ] = PAGE_SIZE,
     after: Annotated[int, typer.Option(min=0, help="Start after this queue position.")] = 0,
 ) -> None:
-    """List pending requests in scheduling order, with priority and share."""
+    """List pending requests in scheduling order, and the shortages that they wait for."""
     show_list(connection, queue_pb2.ListQueueRequest(page_size=limit, page_after=after))
 
 
@@ -186,8 +191,40 @@ def prioritize(
 
 def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> None:
     """Fetch and print one page of the queue."""
-    response = connection.call(lambda client: client.queue.list_queue(request))
-    connection.show(response, lambda: _print_pending(response, request.page_after))
+    queue = queue_pb2.GetQueueResponse()
+
+    async def call(client: Client) -> queue_pb2.ListQueueResponse:
+        page = await client.queue.list_queue(request)
+        if page.rows and not connection.as_json:
+            queue.CopyFrom(await _read_shortages(client))
+        return page
+
+    response = connection.call(call)
+
+    def print_text() -> None:
+        _print_pending(response, request.page_after)
+        _print_shortages(queue)
+
+    connection.show(response, print_text)
+
+
+async def _read_shortages(client: Client) -> queue_pb2.GetQueueResponse:
+    request = queue_pb2.GetQueueRequest(with_shortages=True)
+    try:
+        return await client.queue.get_queue(request)
+    except InvalidRequest as error:
+        if error.field != f"field {request.WITH_SHORTAGES_FIELD_NUMBER}":
+            raise
+        return queue_pb2.GetQueueResponse()  # The server is older than 0.8.0.
+
+
+def _print_shortages(queue: queue_pb2.GetQueueResponse) -> None:
+    lines = [each.message for each in queue.shortages]
+    if lines and queue.other_waiting_count:
+        lines.append(f"{queue.other_waiting_count:,} more waiting; see `raftalloc explain REQUEST`")
+    sys.stdout.flush()
+    for line in lines:
+        output.print_line(line, error=not sys.stdout.isatty())  # A script may count the rows.
 
 
 def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None:

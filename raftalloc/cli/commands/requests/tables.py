@@ -8,6 +8,7 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.requests.cards import CardNames, format_cards
 from raftalloc.cli.job.labels import job_columns
+from raftalloc.client.handles.holders import format_age
 from raftalloc.values.times import is_endless_wait
 
 if TYPE_CHECKING:
@@ -17,12 +18,17 @@ if TYPE_CHECKING:
 
 
 def allocation_table(
-    allocations: Sequence[types_pb2.Allocation], cards: CardNames | None = None
+    allocations: Sequence[types_pb2.Allocation],
+    cards: CardNames | None = None,
+    *,
+    with_age: bool = False,
 ) -> Table:
     """Build a table with one row per allocation or pending request."""
     optional = job_columns(allocations)
     if cards is not None and any(allocation.devices for allocation in allocations):
         optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
+    if with_age:
+        optional["AGE"] = list(map(format_age, allocations))
     rows = (
         (
             str(allocation.id),

@@ -63,6 +63,7 @@ def print_reservation(reservation: Reservation) -> None:
         ("remaining", output.format_amounts(reservation.remaining)),
         ("pool", reservation.pool),
         ("node", _format_nodes(reservation)),
+        ("providers", _format_providers(reservation)),
         ("start", _format_start(reservation)),
         ("duration", _format_duration(reservation)),
         ("end", output.format_time(reservation.end_ms)),
@@ -121,6 +122,17 @@ def _format_nodes(reservation: Reservation) -> str:
     return ",".join(node_ids) or reservation.node_id or _maintained_provider(reservation)
 
 
+def _format_providers(reservation: Reservation) -> str:
+    """Name the provider of each cluster-wide kind: `db_connections from postgresql`."""
+    supplied = {
+        f"{kind} from {supplier}"
+        for part in reservation.nodes or [reservation]
+        for kind, supplier in part.suppliers.items()
+        if supplier not in ("", part.node_id)
+    }
+    return "" if reservation.maintenance else ", ".join(sorted(supplied))
+
+
 def _maintained_provider(reservation: Reservation) -> str:
     return next(iter(reservation.suppliers.values()), "") if reservation.maintenance else ""
 
@@ -145,6 +157,7 @@ def _format_duration(reservation: Reservation) -> str:
 
 def _notes(reservation: Reservation) -> list[str]:
     unbooked = sum(not each.reservation_id for each in reservation.template.occurrences)
+    providers = _format_providers(reservation)
     notes = (
         (reservation.maintenance, "out of service"),
         (reservation.name, f"name {reservation.name}"),
@@ -152,6 +165,7 @@ def _notes(reservation: Reservation) -> list[str]:
         (unbooked, f"{output.pluralize(unbooked, 'window')} not booked"),
         (reservation.pool, f"pool {reservation.pool}"),
         (reservation.shared_with, f"shared with {','.join(reservation.shared_with)}"),
+        (providers, providers),
     )
     return [text for applies, text in notes if applies]
 

@@ -2,8 +2,9 @@ import { h } from "../dom.js";
 import { count, duration, percent, sortKinds } from "../format.js";
 import { queryAt } from "../store.js";
 import { nodeActions } from "../widgets/actions.js";
-import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, panel } from "../widgets/layout.js";
+import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, noticeList, panel } from "../widgets/layout.js";
 import { allocationTable } from "../widgets/requests.js";
+import { queryShortages, shortageLine } from "../widgets/shortages.js";
 
 const ALLOCATIONS_MAX = 1000;
 const DEVICE_UNITS = 1000;
@@ -24,6 +25,7 @@ export default {
       summary: count(node.allocations_count, "allocation"),
       controls: nodeActions(node),
       content: [
+        noticeList(queryShortages({ supplier: id }).shortages.map(shortageLine)),
         h("div.grid.main-side", panel("Capacity", capacityTable(kinds(node))), panel("Details", details(node))),
         node.devices.length > 0 && panel("GPUs", devices(node, allocations.data?.allocations ?? [])),
         panel("Allocations", loaded(allocations, (page) => allocationList(page, node))),

@@ -8,6 +8,7 @@ import { chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
 import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
+import { shortageNotices } from "../widgets/shortages.js";
 import { table } from "../widgets/table.js";
 import { stopReasons, waiterNotices } from "./limits.js";
 import { emptyQueue } from "./queue.js";
@@ -58,6 +59,7 @@ export default {
         pauseNotice(replicas.data),
         problemNotice(replicas.data),
         noticeList([
+          ...shortageNotices(),
           ...providerNotices(limits),
           ...waiterNotices(limits),
           ...failureNotices(spending.lastHour),

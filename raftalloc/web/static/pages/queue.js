@@ -7,6 +7,7 @@ import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { filterBox } from "../widgets/inputs.js";
 import { allocationLink, badge, empty, loaded, muted, noticeList, panel, quotaLink, stacked } from "../widgets/layout.js";
 import { RANGE_BASIS, agentLink, demand, estimatedStart, reasons, smallestChange, waited } from "../widgets/requests.js";
+import { allHoldersLink, holderTable, queryShortages, shortageLine, shortageNotices } from "../widgets/shortages.js";
 import { pager, table } from "../widgets/table.js";
 import { waiterNotices } from "./limits.js";
 
@@ -16,28 +17,34 @@ export default {
   title: "Queue",
   shortcut: "q",
   hasHistory: true,
-  view({ q, after }) {
-    const args = { ...(q && { search: q.trim() }), ...(after && { page_after: after }) };
+  view({ q, after, shortage }) {
+    const args = { ...(q && { search: q.trim() }), ...(shortage && { shortage_id: shortage }), ...(after && { page_after: after }) };
     // On a large cluster, causes and estimates take longer than the list, so each has its own query.
     const queue = queryAt("queue", { ...args, without_estimates: true });
     const [explanations, estimates] = ["queue_reasons", "queue_estimates"].map((name) => (queue.data?.rows.length ? queryAt(name, args) : {}));
     const assumptions = estimates.data?.assumptions ?? [];
     const hasRange = estimates.data?.rows.map((row) => row.request.estimate.likely?.median_ms > 0) ?? [];
     const list = ({ rows, next_page_after }) => [
-      rows.length ? queueTable(rows, explanations, estimates) : q ? empty("No waiting request matches.") : emptyQueue("raftalloc submit cpu=4 --wait 1h"),
+      rows.length ? queueTable(rows, explanations, estimates) : q || shortage ? empty("No waiting request matches.") : emptyQueue("raftalloc submit cpu=4 --wait 1h"),
       pager(next_page_after),
       hasRange.includes(true) && h("p.footnote", RANGE_BASIS),
       assumptions.length > 0 && hasRange.includes(false) && h("p.footnote", `Estimates without a range assume that ${assumptions.join("; ")}.`),
     ];
     return {
       summary: summarize(queryAt("queue_settings").data),
-      controls: [filterBox("q", "Filter by name or kind"), h("a.button", { href: url("try") }, "Try a request")],
-      content: [noticeList(waiterNotices(queryAt("limits").data?.limits ?? [])), panel("", loaded(queue, list))],
+      controls: [shortage && h("a.button", { href: url("queue") }, "Whole queue"), filterBox("q", "Filter by name or kind"), h("a.button", { href: url("try") }, "Try a request")],
+      content: [shortage ? shortageView(shortage) : noticeList([...shortageNotices(), ...waiterNotices(queryAt("limits").data?.limits ?? [])]), panel(shortage ? "Waiting for it" : "", loaded(queue, list))],
     };
   },
 };
 
 export const emptyQueue = (command) => empty(`${isScoped() ? "None of your requests" : "No request"} is waiting for resources.`, command);
+
+function shortageView(id) {
+  const found = queryShortages().shortages.find((each) => each.id === id);
+  const holders = found && holderTable(found);
+  return found && [shortageLine({ ...found, waiting_count: 0 }), holders && panel("Holding it", holders, allHoldersLink(found))];
+}
 
 function summarize(queue) {
   if (!queue) return "";
@@ -46,18 +53,21 @@ function summarize(queue) {
 }
 
 function queueTable(rows, explanations, estimates) {
+  // Only the first request with the same causes shows its remedy. The pages of the others have theirs.
+  const causesOf = ({ request_id }) => explanations.data?.[request_id] && reasons(explanations.data[request_id]).join();
+  const byCauses = Map.groupBy(rows.map((row) => row.request), causesOf);
   const why = ({ request, claim }) => {
     const explanation = explanations.data?.[request.request_id];
     if (claim) return "Preempted work is ending to make room for it";
     if (!explanation) return muted(explanations.error?.message ?? "…");
-    const change = smallestChange(explanation);
+    const change = byCauses.get(causesOf(request))[0] === request && smallestChange(explanation);
     const causes = reasons(explanation).map((text) => h("div.cause", text));
     return stacked(causes.length ? causes : "It fits, and waits for its turn", change && h("span.remedy", "To admit it: ", change));
   };
   return table(rows, ({ request }) => request.id, [
     ["#", ({ request }) => muted(request.position), "number"],
     ["Request", ({ request, standing }) => stacked(allocationLink(request.id), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
-    ["Agent, quota and resources", ({ request }) => [stacked(agentLink(request.agent_id), quotaLink(request.agent_type)), demand(request)], "demand"],
+    ["Agent, quota and resources", ({ request }) => [h("div", agentLink(request.agent_id), " ", h("small", quotaLink(request.agent_type))), demand(request)], "demand"],
     ["Why it waits", why, "wide causes"],
     ["Waited", ({ request }) => waited(request), "number"],
     ["Estimated start", ({ request }) => estimatedStart(estimates.data?.rows.find((row) => row.request.id === request.id)?.request.estimate), "number"],

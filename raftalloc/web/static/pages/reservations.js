@@ -81,7 +81,11 @@ function reservationTable(rows, above) {
     const cause = risky?.risk_reason || risky?.end_reason || unbooked(row)[0]?.code;
     return stacked(badge(row.owner.state), cause && badge(`at risk: ${cause}`, "bad"));
   };
-  const place = ({ owner }) => (owner.nodes.length > 1 ? h("span.nowrap", count(owner.nodes.length, "node")) : nodeLink(owner.node_id) || muted("–"));
+  const place = ({ owner }) => {
+    if (owner.nodes.length > 1) return h("span.nowrap", count(owner.nodes.length, "node"));
+    const suppliers = [...new Set([owner.node_id, ...Object.values(owner.suppliers).sort()])].filter(Boolean);
+    return suppliers.length ? suppliers.map((id) => h("div", nodeLink(id))) : muted("–");
+  };
   const columns = [
     ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name))],
     ["State", state],

@@ -6,6 +6,7 @@ import { now, route } from "../router.js";
 import { allocationAction } from "./actions.js";
 import { filterChip } from "./inputs.js";
 import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink, quotaLink, resources, stacked } from "./layout.js";
+import { holderTable, shortageLine } from "./shortages.js";
 import { pagedTable, table } from "./table.js";
 
 const UNKNOWN_STARTS = {
@@ -170,6 +171,7 @@ export function explanationView(explanation) {
   const causes = verdict === "MUST_WAIT" ? reasons(explanation) : [];
   return h(
     "div.explanation",
+    explanation.shortages.map((each) => h("div", shortageLine(each), holderTable(each))),
     h(
       "div.verdict",
       { class: tone },

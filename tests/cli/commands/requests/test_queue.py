@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from raftalloc.api.v1 import (
     queue_pb2,
     types_pb2,
 )
 from raftalloc.cli.output import Exit
+
+
+@pytest.fixture(autouse=True)
+def no_shortages(fake_cluster):
+    fake_cluster.respond("GetQueue", queue_pb2.GetQueueResponse())
 
 
 def test_empty_queue_is_reported(fake_cluster, raftalloc):
@@ -66,3 +73,11 @@ def test_list_shows_how_many_members_wait(fake_cluster, raftalloc):
     request = types_pb2.Allocation(id=7, resources={"cpu": 1000}, waiting_count=2)
     fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": request}]))
     assert "cpu=1 (each of 2 members)" in raftalloc("queue", "list").stdout
+
+
+def test_piped_list_keeps_the_shortages_apart_from_the_rows(fake_cluster, raftalloc):
+    fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": {"id": 7}}]))
+    fake_cluster.respond(
+        "GetQueue", queue_pb2.GetQueueResponse(shortages=[{"message": "pg: full"}])
+    )
+    assert raftalloc("queue", "list").stderr == "pg: full\n"

@@ -171,7 +171,8 @@ SPECS: Final = (
             Variant(
                 "reservation_id.provider",
                 "the reservation is on provider {subject}, which the request does not allow",
-                "omit the request's provider and constraints, or use another reservation",
+                "submit it without the reservation; a reservation cannot choose its provider, so give each "
+                "provider a subtype, such as `db_connections.postgresql`, and reserve that",
             ),
             Variant(
                 "constraints" + NO_MATCH,

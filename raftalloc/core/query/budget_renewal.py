@@ -1,0 +1,69 @@
+"""Find when a budget can pay again.
+
+Stored rejections and events give the end of a rolling budget's current step. That restores only the
+spending of the oldest step, which is often nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rejections.codes import RENEWS_AT
+from raftalloc.core.quota import spending
+from raftalloc.core.state.quotas.accounts import Account
+from raftalloc.core.state.quotas.tenancy import tenant_of
+from raftalloc.core.state.root import State
+
+
+def renewal_ms(account: Account, now_ms: int, missing: int = 1) -> int:
+    """Return when any overspending and `missing` more unit-ms are restored, without further spending."""
+    next_ms = account.renews_ms(now_ms)
+    spent = account.spent_at(now_ms)
+    if account.budget.period != ROLLING or spent <= 0:
+        return next_ms
+    missing = min(missing + max(-account.remaining_at(now_ms), 0), spent)
+    steps = ROLLING_STEPS - len(account.past_steps)
+    for restored in account.past_steps:
+        missing -= restored
+        if missing <= 0:
+            break
+        steps += 1
+    return next_ms + steps * step_ms(account.budget.length_ms)
+
+
+def with_renewal(state: State, spender: object, principal: str, rejection: Rejection) -> Rejection:
+    """Correct the renewal time in the rejection of a command, or of a `Caller`."""
+    if not rejection.number(RENEWS_AT):
+        return rejection
+    kind = rejection.numbers[0][0].partition(".")[2]
+    missing = rejection.number(f"asked_time.{kind}") - rejection.number(f"left_time.{kind}")
+    times = [
+        renewal_ms(each, state.now_ms, missing * SECOND_MS)
+        for each in _accounts(state, spender, principal, rejection)
+        if (each.budget.kind, each.budget.amount) == (kind, rejection.number(f"budget_time.{kind}"))
+    ]
+    numbers = dict(rejection.numbers)
+    numbers[RENEWS_AT] = max([numbers[RENEWS_AT], *times])
+    return replace(rejection, numbers=tuple(numbers.items()))
+
+
+def _accounts(state: State, spender: object, principal: str, rejection: Rejection) -> list[Account]:
+    """Return the rolling accounts of the quota or workflow that a rejection names."""
+    quota = [state.quotas.row(rejection.subject)]
+    row = state.allocations.row(getattr(spender, "allocation_id", 0))
+    workflow_id = getattr(spender, "workflow_id", "")
+    if row >= 0 and not workflow_id:
+        found = spending.allocation_accounts(state, quota, row)
+    else:
+        tenant = tenant_of(state, principal, getattr(spender, "agent_type", ""))
+        found = spending.tenant_accounts(state, quota, workflow_id, tenant)
+    is_workflow = rejection.field.endswith("workflow_id")
+    return [
+        each
+        for _, workflow, accounts in found
+        for each in accounts
+        if bool(workflow) == is_workflow and each.budget.period == ROLLING
+    ]

@@ -1,0 +1,248 @@
+"""Find what the pending requests lack, and group them by it.
+
+A request counts towards every quota rule and every set of suppliers that has too little for it now.
+One that lacks nothing counts towards the shortages of its suppliers, as it is queued behind them.
+Equal requests share a queue bucket, and are examined once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.roles import blocking_role
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.query.explain import quota_shortfalls
+from raftalloc.core.query.holders import Shortage, offering_providers
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler import feasibility
+from raftalloc.core.state.fleet.matrix import exact_sum
+from raftalloc.core.state.root import State
+
+BUCKETS_MAX: Final = 1_000
+"""The queue buckets that one survey examines."""
+_BUCKET_COST: Final = 200
+"""In microseconds."""
+
+
+class Usage(NamedTuple):
+    """The amounts of a quota rule, or of a kind on some suppliers."""
+
+    used: int
+    capacity: int
+    reserved: int = 0
+
+
+class Waiters(NamedTuple):
+    """A number of pending requests, and the time at which the oldest was queued."""
+
+    requests: int = 0
+    oldest_ms: int = checks.NEVER_MS
+
+    def plus(self, other: Waiters) -> Waiters:
+        return Waiters(self.requests + other.requests, min(self.oldest_ms, other.oldest_ms))
+
+
+@dataclass(slots=True)
+class Contention:
+    """A shortage, and the buckets that wait for it."""
+
+    usage: Usage
+    waiters: Waiters = field(default_factory=Waiters)
+    slots: list[int] = field(default_factory=list)
+
+
+class Survey:
+    """The shortages of the requests that a caller may see.
+
+    Attributes:
+        by_slot: The visible requests of each bucket.
+        is_partial: Whether some buckets were not examined, so that the counts may be too low.
+    """
+
+    def __init__(self, state: State, view: TenantView | None, first_slot: int = -1) -> None:
+        """Survey the queue. The bucket in `first_slot` is examined however many there are."""
+        self._state = state
+        self._view = view
+        self.by_slot = count_waiters(state, state.queue.columns.fields().slot, self._visible())
+        self.is_partial = len(self.by_slot) > BUCKETS_MAX
+        self.shortages: dict[Shortage, Contention] = {}
+        slots = sorted(self._take_turns(), key=lambda slot: slot != first_slot)
+        behind = []
+        for slot in islice(slots, BUCKETS_MAX):
+            lacking = self._find_lacking(bucket_head(state, slot))
+            self._add(slot, lacking)
+            if not lacking:
+                behind.append(slot)
+        for slot in behind if self.shortages else ():
+            self._add(slot, self._find_contested(bucket_head(state, slot)))
+
+    def of_request(self, queued: Queued) -> list[Shortage]:
+        """Return the shortages of a pending or hypothetical request, and add the missing ones."""
+        return self._find_lacking(queued) or self._find_contested(queued)
+
+    def _visible(self) -> Mask | slice:
+        if self._view is None:
+            return slice(None)
+        queue = self._state.queue
+        ids = work.counted(queue.columns.fields().request_id.tolist(), 3)
+        return np.array([self._view.sees_request(queue.requests[i].queued) for i in ids], np.bool_)
+
+    def _take_turns(self) -> list[int]:
+        """List the oldest bucket of each shape in turn, so that one long queue hides no other."""
+        turns: dict[int, int] = {}
+        by_shape: dict[int, int] = {}
+        oldest_first = sorted(self.by_slot, key=lambda slot: self.by_slot[slot].oldest_ms)
+        for slot in work.counted(oldest_first, 2):
+            shape = self._state.queue.buckets.shape.item(slot)
+            turns[slot] = by_shape[shape] = by_shape.get(shape, 0) + 1
+        return sorted(turns, key=turns.__getitem__)
+
+    def _add(self, slot: int, shortages: list[Shortage]) -> None:
+        for shortage in shortages:
+            found = self.shortages[shortage]
+            found.slots.append(slot)
+            found.waiters = found.waiters.plus(self.by_slot[slot])
+
+    def _find_lacking(self, queued: Queued) -> list[Shortage]:
+        state = self._state
+        rules = dict(_exceeded_rules(state, queued))
+        supplies = (each for each, is_short in _supplies(state, queued) if is_short)
+        lacking = dict.fromkeys((*rules, *supplies))
+        for each in lacking:
+            if each not in self.shortages and self._sees(each):
+                self.shortages[each] = Contention(rules.get(each) or _supply_usage(state, each))
+        return [each for each in lacking if each in self.shortages]
+
+    def _find_contested(self, queued: Queued) -> list[Shortage]:
+        return [each for each in dict(_supplies(self._state, queued)) if each in self.shortages]
+
+    def _sees(self, shortage: Shortage) -> bool:
+        if self._view is None:
+            return True
+        if shortage.quota:
+            return self._view.knows_quota(shortage.quota)
+        return all(map(self._view.sees_pool, supplier_pools(self._state, shortage)))
+
+
+def supplier_pools(state: State, shortage: Shortage) -> list[str]:
+    rows = work.counted(shortage.supplier_rows.tolist(), 1)
+    return list(dict.fromkeys(map(state.fleet.pool, rows)))
+
+
+def bucket_head(state: State, slot: int) -> Queued:
+    return state.queue.requests[state.queue.buckets.head.item(slot)].queued
+
+
+def count_waiters(state: State, groups: Column, selected: Mask | slice) -> dict[int, Waiters]:
+    """Total the selected requests by group. Both arrays are in the order of `QueueColumns`."""
+    work.spend(20 + len(groups) // 50)
+    counts = np.bincount(groups[selected])
+    oldest_ms = np.full(len(counts), checks.NEVER_MS)
+    np.minimum.at(oldest_ms, groups[selected], state.queue.columns.fields().queued_ms[selected])
+    found = work.counted(np.flatnonzero(counts).tolist(), 1)
+    return {group: Waiters(counts.item(group), oldest_ms.item(group)) for group in found}
+
+
+def short_providers(state: State, queued: Queued) -> Iterator[Shortage]:
+    """Yield the kinds of which the providers that a request may use have too little."""
+    for _, demand, members in _demands(state, queued):
+        yield from (each for each, is_short in _providers(state, demand, members) if is_short)
+
+
+def _exceeded_rules(state: State, queued: Queued) -> Iterator[tuple[Shortage, Usage]]:
+    if queued.reservation_id or state.recovery.paused_index:
+        return
+    for option, demand in feasibility.known_choices(state, queued):
+        members = feasibility.required_members(state, option)
+        for each in quota_shortfalls(state, option, demand, members, None):
+            blocker = checks.to_blocker(state, each)
+            shortage = Shortage(blocker.kind, blocker.subject, rule=each.rule)
+            yield shortage, Usage(each.limit - each.free - each.booked, each.limit, each.booked)
+
+
+def _demands(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand, int]]:
+    """Yield what each option needs from the fleet, and for how many members."""
+    if state.recovery.paused_index:  # Placement may be the code that failed.
+        return
+    for option, whole in work.counted(feasibility.known_options(state, queued), _BUCKET_COST):
+        demand, members = blocking_role(state, whole, feasibility.required_members(state, option))
+        if booking := state.find_reservation(queued.reservation_id):
+            reserved = state.kinds.columns(booking.demand)
+            rest = tuple(part for part in demand.provider_parts if part[0] not in reserved)
+            demand = replace(demand, node_parts=(), provider_parts=rest)
+        yield option, demand, members
+
+
+def _supplies(state: State, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
+    """Yield each requested kind with its possible suppliers, and whether they have too little."""
+    for option, demand, members in _demands(state, queued):
+        yield from _providers(state, demand, members)
+        if demand.node_parts:
+            yield from _nodes(state, demand, members, option.terms.gpu_memory_mib)
+
+
+def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[Shortage, bool]]:
+    fleet = state.fleet
+    for column, amount in demand.provider_parts:
+        if len(rows := offering_providers(state, demand, column)):
+            fitting = (fleet.matrix.free[rows, column] // amount).clip(0, members)
+            shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
+            yield shortage, bool(fitting[fleet.is_ready[rows]].sum() < members)
+
+
+def _nodes(
+    state: State, demand: Demand, members: int, card_mib: int
+) -> Iterator[tuple[Shortage, bool]]:
+    fleet = state.fleet
+    is_usable = eligible_nodes(state, demand) & fleet.is_node
+    work.spend(len(is_usable) // 8)
+    for column, _ in demand.node_parts:
+        is_usable &= fleet.matrix.capacity[:, column] > 0
+    cards = demand.models, ((card_mib, CARD_MIB_MAX) if card_mib else ())
+    if demand.gpu:
+        is_usable &= fleet.model_mask(*cards).any(axis=1)
+    rows = np.flatnonzero(is_usable)
+    if not len(rows):
+        return
+    fitting = {}
+    for column, amount in demand.node_parts:
+        shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
+        counts = fleet.matrix.free[rows, column] // amount
+        if shortage.kind == GPU:
+            shortage = shortage._replace(models=demand.models)
+            free = fleet.device_free[rows] * fleet.model_mask(*demand.cards)[rows]
+            per_card = min(amount, DEVICE_UNITS)
+            counts = (free // per_card).sum(axis=1) // (amount // per_card)
+        fitting[shortage] = counts.clip(0, members)
+    totals = {each: int(counts.sum()) for each, counts in fitting.items()}
+    # Each kind may be free somewhere, but not on the same nodes. The scarcest is then short.
+    fits = np.min(list(fitting.values()), axis=0).sum() >= members
+    for each, total in totals.items():
+        yield each, total < members or (not fits and total == min(totals.values()))
+
+
+def _supply_usage(state: State, shortage: Shortage) -> Usage:
+    fleet = state.fleet
+    rows = shortage.supplier_rows
+    column = state.kinds.column(shortage.kind)
+    capacity = fleet.matrix.capacity[rows, column]
+    free = fleet.matrix.free[rows, column]
+    if shortage.models:
+        is_model = fleet.model_mask(shortage.models)[rows]
+        capacity = is_model.sum(axis=1) * DEVICE_UNITS
+        free = (fleet.device_free[rows] * is_model).sum(axis=1)
+    taken = capacity - free
+    reserved = np.minimum(fleet.matrix.held[rows, column], taken)
+    return Usage(exact_sum(taken - reserved), exact_sum(capacity), exact_sum(reserved))

@@ -1,0 +1,164 @@
+"""Add one line for each shortage to a reply: what is short, who holds it, and who waits."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.analytics.analysis.wording import describe_names
+from raftalloc.api.v1 import types_pb2
+from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
+from raftalloc.core.model.rejections import NUMBER_MAX
+from raftalloc.core.query.holders import largest_agent_type
+from raftalloc.core.query.shortages import Survey, supplier_pools
+from raftalloc.core.quota import checks
+from raftalloc.server.servicers.holders import scan_holders
+from raftalloc.values.times import format_duration
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1.queue_pb2 import GetQueueResponse
+    from raftalloc.core.access.tenant_view import TenantView
+    from raftalloc.core.model.events import Queued
+    from raftalloc.core.query.holders import Shortage
+    from raftalloc.core.query.shortages import Usage
+    from raftalloc.core.state.root import State
+
+LINES_MAX: Final = 10
+_SUPPLIERS_NAMED_MAX: Final = 3
+_SUPPLIERS_LISTED_MAX: Final = 100
+_RULE_SUBJECTS: Final = {
+    checks.BORROWING: "quota {} with borrowing",
+    checks.AGENT: "per-agent limit of quota {}",
+    checks.AGENT_ALLOCATIONS: "per-agent limit of quota {}",
+    checks.BUDGET: "budget of quota {}",
+    checks.WORKFLOW_BUDGET: "workflow budget of quota {}",
+    checks.DELEGATION: "budget delegated from quota {}",
+}
+_PER_AGENT_RULES: Final = (checks.AGENT, checks.AGENT_ALLOCATIONS)
+_NAMED_BY_UNIT: Final = ("cpu", "gpu", "db_connections")
+
+
+def add_to_queue(
+    state: State, response: GetQueueResponse, view: TenantView | None, now_ms: int, supplier: str
+) -> None:
+    """Add the shortages with the longest waits, optionally only those of one supplier."""
+    survey = Survey(state, view)
+    found = survey.shortages
+    row = state.fleet.row(supplier)
+    wanted = [each for each in found if not supplier or row in each.supplier_rows]
+    listed = sorted(wanted, key=lambda each: found[each].waiters.oldest_ms)[:LINES_MAX]
+    response.shortages.extend(_to_proto(state, survey, each, view, now_ms) for each in listed)
+    others = survey.by_slot.keys() - {slot for each in listed for slot in found[each].slots}
+    response.other_waiting_count = sum(survey.by_slot[slot].requests for slot in others)
+
+
+def of_request(
+    state: State, queued: Queued, view: TenantView | None, now_ms: int
+) -> list[types_pb2.Shortage]:
+    """Return the shortages of a pending or hypothetical request."""
+    pending = state.queue.requests.get(queued.request_id)
+    survey = Survey(state, view, pending.slot if pending else -1)
+    shortages = survey.of_request(queued)[:LINES_MAX]
+    return [_to_proto(state, survey, each, view, now_ms, queued.agent_id) for each in shortages]
+
+
+def waiting_slots(state: State, view: TenantView | None, shortage_id: str) -> set[int]:
+    """Return the buckets that wait for a shortage, which are none if it is over."""
+    found = Survey(state, view).shortages
+    return {slot for each in found if _identify(each) == shortage_id for slot in found[each].slots}
+
+
+def _identify(shortage: Shortage) -> str:
+    names = shortage.kind, shortage.quota, shortage.rule, *shortage.models
+    return blake2b("\n".join(names).encode() + shortage.suppliers, digest_size=6).hexdigest()
+
+
+def _to_proto(
+    state: State,
+    survey: Survey,
+    shortage: Shortage,
+    view: TenantView | None,
+    now_ms: int,
+    requester: str = "",
+) -> types_pb2.Shortage:
+    usage = survey.shortages[shortage].usage
+    waiters = survey.shortages[shortage].waiters
+    line = types_pb2.Shortage(
+        id=_identify(shortage),
+        subject=_describe_subject(state, shortage),
+        kind=shortage.kind,
+        quota=shortage.quota,
+        rule=shortage.rule,
+        suppliers=[state.fleet.ids[row] for row in shortage.supplier_rows[:_SUPPLIERS_LISTED_MAX]],
+        waiting_count=waiters.requests,
+        longest_wait_ms=max(now_ms - waiters.oldest_ms, 0),
+        partial=survey.is_partial,
+    )
+    held_by = ""
+    if shortage.rule in checks.BUDGET_RULES:  # A release would not help.
+        amounts = f"too little {shortage.kind} left"
+    elif shortage.rule in _PER_AGENT_RULES:
+        line.capacity = usage.capacity
+        amounts = _describe_capacity(shortage, usage.capacity)
+        if requester:
+            own = shortage._replace(agent_id=requester)
+            line.holders.CopyFrom(scan_holders(state, own, requester, view))
+    else:
+        line.used, line.capacity, line.reserved = (min(each, NUMBER_MAX) for each in usage)
+        amounts = _describe_usage(shortage, usage)
+        line.holders.CopyFrom(scan_holders(state, shortage, requester, view))
+        agent_type = largest_agent_type(state, shortage, view)
+        line.most_held_by = agent_type or ""
+        is_obvious = shortage.quota and agent_type == shortage.quota
+        if agent_type is not None and not is_obvious:
+            held_by = f"; most held by {agent_type or 'other tenants'}"
+    line.message = f"{line.subject}: {amounts}{_describe_waits(line, view)}{held_by}"
+    return line
+
+
+def _describe_subject(state: State, shortage: Shortage) -> str:
+    if shortage.quota:
+        return _RULE_SUBJECTS.get(shortage.rule, "quota {}").format(shortage.quota)
+    fleet = state.fleet
+    rows = shortage.supplier_rows.tolist()
+    if len(rows) <= _SUPPLIERS_NAMED_MAX or not fleet.is_node[rows[0]]:
+        names = [fleet.ids[row] + ("" if fleet.is_ready[row] else " (not ready)") for row in rows]
+        return describe_names(sorted(names), _SUPPLIERS_NAMED_MAX)
+    pool, *others = supplier_pools(state, shortage)
+    return f"{len(rows):,} nodes" + (f" in pool {pool}" if pool and not others else "")
+
+
+def _describe_usage(shortage: Shortage, usage: Usage) -> str:
+    used = _format_amount(shortage.kind, usage.used)
+    text = f"{used} of {_describe_capacity(shortage, usage.capacity)}"
+    if usage.reserved:
+        text += f" and {_format_amount(shortage.kind, usage.reserved)} reserved"
+    return text
+
+
+def _describe_capacity(shortage: Shortage, amount: int) -> str:
+    """Format an amount as `20 connections`, `8 A100 GPUs` or `100 GB of disk.ssd`."""
+    kind, _, model = shortage.kind.partition(":")
+    number = _format_amount(kind, amount)
+    unit = display_unit(kind) if kind else "allocations"
+    if number == "1" and unit in ("cores", "GPUs", "connections", "units", "allocations"):
+        unit = unit.removesuffix("s")
+    suffix = f"of {kind}" if kind and kind not in _NAMED_BY_UNIT else ""
+    return " ".join(filter(None, (number, model or " or ".join(shortage.models), unit, suffix)))
+
+
+def _format_amount(kind: str, amount: int) -> str:
+    if not kind:
+        return str(amount)
+    whole, _, decimals = format_quantity(kind, amount).partition(".")
+    places = 1 if amount >= 10 * unit_scale(kind) else 3
+    return f"{whole}.{decimals[:places]}".rstrip("0").rstrip(".")
+
+
+def _describe_waits(line: types_pb2.Shortage, view: TenantView | None) -> str:
+    if not line.waiting_count:
+        return ""
+    at_least = "at least " if line.partial else ""
+    whose = " of yours" if view else ""
+    longest = format_duration(max(line.longest_wait_ms // 1000, 1) * 1000)
+    return f", {at_least}{line.waiting_count:,}{whose} waiting, longest {longest}"

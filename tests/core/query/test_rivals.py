@@ -1,0 +1,58 @@
+"""Advice never names the requests that wait for something else."""
+
+import pytest
+
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.query.blockers import find_blocker_sets
+from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.rivals import add_rivals
+from tests.core.support.commands import allocate, node, provider, quota, reserve
+from tests.core.support.harness import Harness
+
+DAY_MS = 86_400_000
+FLEET = (
+    node("n1", cpu=8000),
+    node("n2", cpu=8000),
+    provider("postgresql", db_connections=1000),
+    provider("redis", db_connections=2000),
+    provider("openai", api_quota=2000),
+    quota("capped", cpu=2000),
+)
+
+
+def job(team, database="", **demand):
+    if database:
+        demand |= {"db_connections": 1000, "terms": PlacementSpec(providers=(database,))}
+    return allocate(team, cpu=1000, wait_ms=DAY_MS, **demand)
+
+
+@pytest.mark.parametrize("bookings", [0, 1])
+@pytest.mark.parametrize(
+    "other",
+    [
+        job("b", "redis"),
+        job("b", "redis", duration_ms=60_000),
+        job("b", api_quota=1000),
+        job("capped"),
+    ],
+    ids=["named provider", "planned", "other kind", "quota"],
+)
+def test_release_alone_admits_a_request_behind_another_backlog(other, bookings):
+    booking = reserve(cpu=1000, start_ms=DAY_MS, duration_ms=60_000)
+    harness = Harness(*FLEET, *[booking] * bookings, *[other] * 30, replicas=None)
+    holder, waiter = (harness.submit(job("etl", "postgresql")).subject for _ in range(2))
+    state = harness.state
+    queued = state.queue.requests[waiter].queued
+    changes = add_rivals(state, queued, find_blocker_sets(state, queued)).changes
+    assert [(each.what, each.subject) for each in changes] == [("FREE", "postgresql")]
+    harness.release(holder)
+    assert waiter not in harness.state.queue.requests
+
+
+def test_work_on_another_provider_does_not_count_as_overtaking():
+    harness = Harness(*FLEET, job("etl", "postgresql"), replicas=None)
+    waiter = harness.submit(job("etl", "postgresql")).subject
+    harness.submit_at(5000, job("b", "redis"))
+    assert [each.code for each in explain_pending(harness.state, waiter).blockers] == [
+        "NO_PROVIDER"
+    ]

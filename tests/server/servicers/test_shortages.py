@@ -1,0 +1,135 @@
+"""One line says what is short, who holds it and how long others have waited."""
+
+import pytest
+
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2
+from raftalloc.core.model.commands import Cordon
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.query import shortages as survey
+from raftalloc.server.servicers import shortages
+from tests.core.support.budgets import set_quota
+from tests.core.support.commands import allocate, node, provider, reserve
+from tests.core.support.harness import Harness
+from tests.server.auth.support import run, two_tenants
+
+HOUR_MS = 3_600_000
+FLEET = (
+    node("box", ("A100", "A100", "T4", "T4", "T4"), cpu=16_000),
+    provider("postgresql", db_connections=20_000),
+    provider("redis", db_connections=200_000),
+    provider("orders", **{"db_connections.orders": 20_000}),
+    allocate("cache", db_connections=100_000, gpu=3000, gpu_models=("T4",)),
+)
+POSTGRESQL = {"db_connections": 10_000, "terms": PlacementSpec(providers=("postgresql",))}
+A100 = {"gpu": 1000, "gpu_models": ("A100",)}
+WAITS = "3 waiting, longest 18m"
+HELD = f"{WAITS}; most held by etl"
+
+
+def jobs(count, /, **demand):
+    return [allocate("etl", wait_ms=HOUR_MS, **demand)] * count
+
+
+def lines(*commands):
+    state = Harness(*FLEET, *commands, replicas=None).state
+    response = queue_pb2.GetQueueResponse()
+    shortages.add_to_queue(state, response, None, state.now_ms + 18 * 60_000, "")
+    return [each.message for each in response.shortages]
+
+
+@pytest.mark.parametrize(
+    ("demand", "expected"),
+    [
+        (POSTGRESQL | {"cpu": 1000}, "postgresql: 20 of 20 connections"),
+        (
+            {"db_connections.orders": 10_000},
+            "orders: 20 of 20 connections of db_connections.orders",
+        ),
+        ({"cpu": 7000}, "box: 14 of 16 cores"),
+        ({"cpu": 2000, "count": 3, "gang": True}, "box: 12 of 16 cores"),
+        (A100, "box: 2 of 2 A100 GPUs"),
+    ],
+)
+def test_line_names_the_suppliers_and_only_their_holders(demand, expected):
+    assert lines(*jobs(5, **demand)) == [f"{expected}, {HELD}"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"limits": {"cpu": 1}}, f"quota org: 1 of 1 core, {HELD}"),
+        ({"limits": {"gpu:a100": 1}}, f"quota org: 1 of 1 a100 GPU, {HELD}"),
+        ({"allocations_max": 1}, f"quota org: 1 of 1 allocation, {HELD}"),
+        ({"agent_limits": {"cpu": 1}}, f"per-agent limit of quota org: 1 core, {WAITS}"),
+    ],
+)
+def test_line_names_the_rule_of_a_quota(settings, expected):
+    quotas = set_quota("org", **settings), set_quota("etl", parent="org")
+    assert lines(*quotas, *jobs(4, cpu=1000, **A100)) == [expected]
+
+
+def test_line_names_the_holders_of_a_sum_of_subtypes():
+    quotas = set_quota("org", limits={"db_connections.*": 10}), set_quota("etl", parent="org")
+    found = lines(*quotas, *jobs(4, **{"db_connections.orders": 10_000}))
+    assert found == [f"quota org: 10 of 10 connections of db_connections.*, {HELD}"]
+
+
+def test_line_says_that_a_provider_is_out_of_service():
+    found = lines(Cordon("postgresql"), *jobs(3, **POSTGRESQL))
+    assert found == [f"postgresql (not ready): 0 of 20 connections, {WAITS}"]
+
+
+def test_line_separates_reserved_from_used():
+    booking = reserve(cpu=8000, start_ms=1000, duration_ms=HOUR_MS)
+    assert lines(booking, *jobs(4, cpu=8000)) == [f"box: 8 of 16 cores and 8 reserved, {HELD}"]
+
+
+def test_long_queue_hides_no_other_shortage(monkeypatch):
+    monkeypatch.setattr(survey, "BUCKETS_MAX", 4)
+    sizes = [allocate(cpu=9000 + extra, wait_ms=HOUR_MS) for extra in range(20)]
+    assert f"postgresql: 20 of 20 connections, at least {HELD}" in lines(
+        *sizes, *jobs(5, **POSTGRESQL)
+    )
+
+
+def test_tenant_sees_only_its_own_holders_and_waiters():
+    async def connect(client, team, name, amount):
+        request = allocator_pb2.AllocateRequest(
+            agent_id=f"{team}-{name}",
+            agent_type=team,
+            resources={"db_connections": amount * 1000},
+            terms={"providers": [name]},
+            wait_ms=HOUR_MS,
+        )
+        return (await client.allocator.allocate(request)).queued
+
+    async def scenario(harness):
+        risk, trading = await two_tenants(harness)
+        for name in ("postgresql", "redis"):
+            await harness.admin.fleet.register_node(
+                fleet_pb2.RegisterNodeRequest(
+                    node_id=name, capacity={"db_connections": 20_000}, provider=True
+                )
+            )
+        await connect(risk, "risk", "redis", 20)
+        await connect(risk, "risk", "postgresql", 5)
+        for _ in range(2):
+            await connect(trading, "trading", "postgresql", 15)
+        queued = await connect(risk, "risk", "postgresql", 5)
+        await connect(risk, "risk", "redis", 1)
+        queue = await risk.queue.get_queue(queue_pb2.GetQueueRequest(with_shortages=True))
+        answer = await risk.allocator.explain(
+            allocator_pb2.ExplainRequest(request_id=queued.request_id)
+        )
+        (line,) = answer.shortages
+        assert "trading" not in f"{queue}{answer}"
+        assert line.message.startswith("postgresql: 20 of 20 connections, 1 of yours waiting")
+        assert line.message.endswith("most held by other tenants")
+        for holders in (line.holders, answer.holders, queued.why.holders):
+            assert [each.agent_id for each in holders.agents] == ["risk-postgresql"]
+        page = await risk.queue.list_queue(
+            queue_pb2.ListQueueRequest(shortage_id=line.id, without_estimates=True)
+        )
+        assert [row.request.id for row in page.rows] == [queued.request_id]
+
+    run(scenario)
