@@ -26,7 +26,8 @@ and from these, whose lighter agents can saturate a replica from one core:
 and from these, on the state machine alone:
 
     state_machine   a full fleet, at three queue depths
-    shortages       100 and 1,000 requests wait for each of `shortages`, beside other work
+    shortages       100 and 1,000 requests wait for each of `shortages`, beside other work; also with
+                    100,000 running allocations, and with two requeued victims
     decisions       under the release's rules, those queues must produce the release's events
 """
 
@@ -34,6 +35,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -153,8 +155,10 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     divisor = 10 if context.quick else 1
     if case == "state_machine":
         stages = simulated.measure_full_fleet(tree, divisor)
-    elif case == "shortages":  # The release needs minutes for the others.
-        stages = simulated.measure_shortages(tree, ["gpu"] if prefix else list(SHORTAGES), divisor)
+    elif case == "shortages":
+        # Beside requeued victims, the release needs minutes for each shortage.
+        queues = simulated.SHORTAGE_QUEUES | ({} if prefix else simulated.VICTIM_QUEUES)
+        stages = simulated.measure_shortages(tree, queues, divisor)
     elif case in MANAGER_CASES:
         stages = asyncio.run(_measure_managers(context, directory, tree, case))
     elif case == "holders":
@@ -256,11 +260,12 @@ def _compare_with_targets(figures: Figures) -> None:
         ("CPU per grant, 10,000 waiting / none (target: at most 5)", "waiting_0_grants", "waiting_10000_grants"),
     ):  # fmt: skip
         figures.relate(label, (NAME, over), [(NAME, under, 1.0)])
-    for depth in simulated.SHORTAGE_DEPTHS:
-        gpu_queue = [(NAME, f"{_BASELINE_PREFIX}gpu_{depth}_cpu", 1.0)]
-        for name in SHORTAGES:
-            label = f"CPU, {depth:,} wait for {name} / gpu on {BASELINE} (target: at most 3)"
-            figures.relate(label, (NAME, f"{name}_{depth}_cpu"), gpu_queue)
+    for queue, name in product(simulated.SHORTAGE_QUEUES, SHORTAGES):
+        figure = f"{name}_{queue}_cpu"
+        label = f"CPU beside {name}, {queue.replace('_', ' ')} / {BASELINE} (target: at most 1.15)"
+        figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
+        label = f"CPU beside {name}, {queue} with requeued victims / without (target: at most 2)"
+        figures.relate(label, (NAME, f"{name}_{queue}_with_victims_cpu"), [(NAME, figure, 1.0)])
     for stage in _PACED_STAGES:
         if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
             figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)

@@ -134,6 +134,11 @@ SHORTAGES: Final = {
     "database": Shortage(
         _provider("db_connections", 70), amounts={"db_connections": (1, 2, 5)}, needs_node=False
     ),
+    "named_provider": Shortage(
+        [*_provider("db_connections", 70), *_provider("db_connections", 1_000)],
+        amounts={"db_connections": (1, 2, 5)},
+        request={"terms": {"providers": [f"n{NODES}"]}},
+    ),
     "quota": Shortage(team={"limits": {"cpu": 8 * _UNIT}}),
     "parent": Shortage(department={"limits": {"cpu": 80 * _UNIT}}),
     "agent": Shortage(team={"allowance": {"agent_limits": {"cpu": 8 * _UNIT}}}, pods=1),

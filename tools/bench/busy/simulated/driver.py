@@ -14,7 +14,7 @@ from typing import Final
 
 from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.core import machine
-from raftalloc.core.codec.entries import encode_events
+from raftalloc.core.codec.entries import decode_state, encode_events
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Ended, Granted
 from raftalloc.core.model.records import REJECTED
@@ -37,8 +37,9 @@ class Driver:
         cpu_allocated: The millicores that are held now.
     """
 
-    def __init__(self, rules: int = RULES_VERSION) -> None:
-        self.state = State.genesis()
+    def __init__(self, rules: int = RULES_VERSION, snapshot: bytes = b"") -> None:
+        """A `snapshot` has its own rules, and its allocations are never released."""
+        self.state = decode_state(snapshot) if snapshot else State.genesis()
         self.now_ms = _START_MS
         self.grants = 0
         self.seconds = 0.0
@@ -47,7 +48,8 @@ class Driver:
         self._run_ms: dict[str, int] = {}  # By workflow, until the grant.
         self._held: dict[int, Granted] = {}
         self._ends: list[tuple[int, int]] = []  # A heap of times and allocation IDs.
-        self.configure(commands.SwitchRules(rules))
+        if not snapshot:
+            self.configure(commands.SwitchRules(rules))
 
     @property
     def waiting(self) -> int:
@@ -111,8 +113,9 @@ class Driver:
         self.grants += 1
         self.cpu_allocated += _millicores(granted)
         self._held[granted.allocation_id] = granted
-        end_ms = self.now_ms + self._run_ms.pop(granted.workflow_id)
-        heapq.heappush(self._ends, (end_ms, granted.allocation_id))
+        if granted.workflow_id in self._run_ms:  # Work from `configure` runs for ever.
+            end_ms = self.now_ms + self._run_ms.pop(granted.workflow_id)
+            heapq.heappush(self._ends, (end_ms, granted.allocation_id))
 
 
 def _millicores(granted: Granted) -> int:

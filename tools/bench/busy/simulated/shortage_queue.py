@@ -21,6 +21,7 @@ from unittest import mock
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.state.root import RULES_VERSION
 from tools.bench.busy.shortages import SHORTAGES, UNRELATED
+from tools.bench.busy.simulated import background
 from tools.bench.busy.simulated.driver import BATCH, Driver
 from tools.bench.busy.workload import WAIT_MS, Task
 
@@ -46,20 +47,31 @@ class ShortageQueue:
     """A fleet with free capacity and running tasks, where `depth` requests wait for a shortage."""
 
     def __init__(
-        self, shortage: str, depth: int, *, rules: int = RULES_VERSION, seed: int = 1
+        self,
+        shortage: str,
+        depth: int,
+        *,
+        rules: int = RULES_VERSION,
+        seed: int = 1,
+        running: int = 0,
+        victims: int = 0,
     ) -> None:
-        self.driver = Driver(rules)
+        """`running` allocations and requeued `victims` of other kinds are in the `background`."""
         self._shortage = SHORTAGES[shortage]
-        self._depth = depth
         self._teams = max(1, depth // WAITING_PER_TEAM)
         self._rng = random.Random(seed)
         self._numbers = count()
         self._attempts = 0
 
+        snapshot = background.snapshot_with_running(running, self._teams, rules) if running else b""
+        self.driver = Driver(rules, snapshot)
         self.driver.configure(*self._shortage.setup_steps(self._teams))
+        if victims:
+            background.requeue_victims(self.driver, victims)
+        self._depth = depth + self.driver.waiting
         self.driver.submit(*(self._draw_competing(wait_ms=0) for _ in range(BATCH)))
         self.driver.submit(*(self._draw_unrelated() for _ in range(_UNRELATED_TASKS)))
-        while (missing := depth - self.driver.waiting) > 0:
+        while (missing := self._depth - self.driver.waiting) > 0:
             self.driver.submit(*(self._draw_competing() for _ in range(min(missing, BATCH))))
         self.driver.stagger_ends(self._rng)
 
@@ -115,9 +127,17 @@ def main() -> None:
     parser.add_argument("--depth", type=int, default=100, help="waiting requests")
     parser.add_argument("--releases", type=int, default=RELEASES, help="measured releases")
     parser.add_argument("--rules", type=int, default=RULES_VERSION, help="rules version")
+    parser.add_argument("--running", type=int, default=0, help="further running allocations")
+    parser.add_argument("--victims", type=int, default=0, help="requeued victims")
     arguments = parser.parse_args()
     for shortage in arguments.shortages:
-        queue = ShortageQueue(shortage, arguments.depth, rules=arguments.rules)
+        queue = ShortageQueue(
+            shortage,
+            arguments.depth,
+            rules=arguments.rules,
+            running=arguments.running,
+            victims=arguments.victims,
+        )
         queue.run(arguments.releases // 5)  # Fill the caches.
         gc.freeze()
         sys.stdout.write(json.dumps(asdict(queue.run(arguments.releases))) + "\n")

@@ -19,7 +19,14 @@ from tools.bench.busy.simulated.shortage_queue import GrantCosts
 from tools.bench.support.children import ROOT, ChildFailed
 
 FULL_FLEET_DEPTHS: Final = (0, 1_000, 10_000)
-SHORTAGE_DEPTHS: Final = (100, 1_000)
+SHORTAGE_QUEUES: Final = {
+    "100": {"depth": 100},
+    "1000": {"depth": 1_000},
+    "100_with_100000_running": {"depth": 100, "running": 100_000},
+}
+VICTIM_QUEUES: Final = {
+    f"{name}_with_victims": SHORTAGE_QUEUES[name] | {"victims": 2} for name in ("100", "1000")
+}
 _RELEASES_PER_DEPTH: Final = 2_000
 _SECONDS_PER_DEPTH: Final = 20
 """CPU time after which a slow run stops early."""
@@ -42,13 +49,16 @@ def measure_full_fleet(tree: Path, divisor: int) -> dict[str, Results]:
     return stages
 
 
-def measure_shortages(tree: Path, names: Sequence[str], divisor: int) -> dict[str, Results]:
+def measure_shortages(
+    tree: Path, queues: dict[str, dict[str, int]], divisor: int
+) -> dict[str, Results]:
     stages = {}
     releases = shortage_queue.RELEASES // divisor
-    for depth in SHORTAGE_DEPTHS:
-        options = f"--depth={depth // divisor}", f"--releases={releases}"
-        for name, costs in _run_shortages(tree, names, *options).items():
-            stages[f"{name}_{depth}"] = {
+    for queue, sizes in queues.items():
+        options = [f"--{option}={max(size // divisor, 2)}" for option, size in sizes.items()]
+        runs = _run_shortages(tree, list(SHORTAGES), *options, f"--releases={releases}")
+        for name, costs in runs.items():
+            stages[f"{name}_{queue}"] = {
                 "cpu": (costs.ms_per_grant, "ms a grant"),
                 "attempts": (costs.attempts_per_grant, "a grant"),
                 "competing": (100 * costs.competing_grants / costs.grants, "% of grants"),
