@@ -25,6 +25,7 @@ from raftalloc.core.preemption.over_budget import uses_exhausted
 from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import charged_parts, undrawn_derived
+from raftalloc.core.scheduler.order.shortages.invariants import check_shortages
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
@@ -53,6 +54,7 @@ def check(state: State) -> list[str]:
         *_check_allocations(state),
         *_check_queue(state),
         *_check_agent_turns(state),
+        *check_shortages(state),
         *_check_reservations(state),
         *_check_reservation_groups(state),
         *_check_watched_workflows(state),
@@ -417,7 +419,7 @@ def _check_agent_turns(state: State) -> Iterator[str]:
     if not (queue.turns.waiting or (queue.requests and agents.takes_turns(state))):
         return
     fresh = {
-        name: WaitingAgent(name, 0, agent.served, kinds=agent.kinds)
+        name: WaitingAgent(name, 0, agent.served, kinds=agent.kinds, wants=agent.wants)
         for name, agent in work.counted(queue.turns.waiting.items(), 2)
     }
     agents.load_all_holdings(state, fresh)

@@ -26,12 +26,14 @@ def test_priority_goes_before_arrival():
 def winners_of_two_connections(etl_weight):
     cluster = Cluster(f"""
         register postgres --provider db_connections=10
+        register box cpu=100
+        submit cpu=80 --agent audit-0
         quota etl --weight {etl_weight}
         submit db_connections=1 --agent etl-0 --count 7
         submit db_connections=1 --agent audit-0 --count 3
     """)
     for agent in ("etl-1", "etl-2", "audit-1", "audit-2"):
-        cluster.run(f"submit db_connections=1 --agent {agent} --wait 1d")
+        cluster.run(f"submit db_connections=1 cpu=1 --agent {agent} --wait 1d")
     cluster.release(*cluster.held_by("etl-0")[:2])
     return [grant.agent_type for grant in cluster.last_events(Granted)]
 
@@ -39,7 +41,7 @@ def winners_of_two_connections(etl_weight):
 def test_lower_share_goes_first():
     """A database has 10 connections. `etl` holds 7 and `audit` holds 3. Both teams queue for more, one
     connection per request, and `etl` queued first. Then `etl` releases 2, which leaves it 50% against 30% for
-    `audit`. So `audit` gets both connections.
+    `audit`. So `audit` gets both connections, although it also holds most of the cores.
     """
     assert winners_of_two_connections(etl_weight=1) == ["audit", "audit"]
 

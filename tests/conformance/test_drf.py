@@ -111,8 +111,8 @@ class Sorter:
 
     def sorted(self) -> list[str]:
         requesters = [(name, drf.ANY_KIND) for name in self.held]
-        ranks = drf.rank_requesters(self.harness.state, requesters)
-        return sorted(self.held, key=lambda name: (ranks[name, drf.ANY_KIND], name))
+        ranks = drf.dense_ranks(self.harness.state, requesters)
+        return [name for _, name in sorted(zip(ranks, self.held, strict=True))]
 
 
 def test_mesos_sorts_by_dominant_share(harness):

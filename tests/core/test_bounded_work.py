@@ -36,7 +36,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     count(timeline, "project_row")
     count(pairs.QueueRank, "is_behind")
-    count(ranking, "next_slot")
+    count(ranking, "best_slot")
     count(planning, "earliest_start")
     return calls
 
@@ -63,7 +63,7 @@ def test_backfill_work_is_independent_of_queue_length(
         )
         assert counts["is_behind"] <= DEPTH + 4
         assert counts["project_row"] <= 4
-        assert counts["next_slot"] <= 2
+        assert counts["best_slot"] <= 2
         assert not counts["earliest_start"]
 
 

@@ -1873,6 +1873,8 @@ class ExplainResponse(_message.Message):
     ESTIMATE_FIELD_NUMBER: _builtins.int
     ALTERNATIVE_FIELD_NUMBER: _builtins.int
     LEVELS_FIELD_NUMBER: _builtins.int
+    SHORTAGE_SHARE_OF_FIELD_NUMBER: _builtins.int
+    SHORTAGE_LEVELS_FIELD_NUMBER: _builtins.int
     BURSTS_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
     NEVER_FIELD_NUMBER: _builtins.int
@@ -1898,6 +1900,8 @@ class ExplainResponse(_message.Message):
     """The one-based number of the alternative that fits now, or 0 for the primary request. `filtered`
     and `feasible_count` describe the primary request.
     """
+    shortage_share_of: _builtins.str
+    """The providers, GPUs or limit for which the request competes with another agent type, or empty."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     imposed_end_ms: _builtins.int
@@ -1946,7 +1950,13 @@ class ExplainResponse(_message.Message):
     def levels(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShareLevel]:
         """If the queue order uses shares, the shares that rank the request within its priority class.
         They are compared in order, starting with the child of `root` above the request's agent type.
-        The lower share goes first.
+        The lower share goes first. These are dominant shares.
+        """
+
+    @_builtins.property
+    def shortage_levels(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShareLevel]:
+        """If `shortage_share_of` is set, the shares of that, which rank the request instead of `levels`.
+        A quota that has the limit, and those above it, keep their dominant shares.
         """
 
     @_builtins.property
@@ -1988,6 +1998,8 @@ class ExplainResponse(_message.Message):
         estimate: _types_pb2.StartEstimate | None = ...,
         alternative: _builtins.int = ...,
         levels: _abc.Iterable[Global___ShareLevel] | None = ...,
+        shortage_share_of: _builtins.str = ...,
+        shortage_levels: _abc.Iterable[Global___ShareLevel] | None = ...,
         bursts: _abc.Iterable[Global___Burst] | None = ...,
         rules: _abc.Iterable[Global___QuotaRule] | None = ...,
         never: _types_pb2.Rejection | None = ...,
@@ -2001,7 +2013,7 @@ class ExplainResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "shortages", b"shortages", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "shortage_levels", b"shortage_levels", "shortage_share_of", b"shortage_share_of", "shortages", b"shortages", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2082,9 +2094,7 @@ class ShareLevel(_message.Message):
     quota: _builtins.str
     """The quota that competes with its siblings at this level."""
     share_millionths: _builtins.int
-    """The quota's weighted share at this level, in millionths of the fleet. See
-    docs/concepts/scheduling.md.
-    """
+    """The quota's weighted share at this level, in millionths. See docs/concepts/scheduling.md."""
     def __init__(
         self,
         *,

@@ -651,6 +651,8 @@ class ListQueueResponse(_message.Message):
         PROMISED_START_MS_FIELD_NUMBER: _builtins.int
         CLAIM_FIELD_NUMBER: _builtins.int
         HELD_UNTIL_MS_FIELD_NUMBER: _builtins.int
+        SHORTAGE_SHARE_OF_FIELD_NUMBER: _builtins.int
+        SHORTAGE_SHARE_MILLIONTHS_FIELD_NUMBER: _builtins.int
         standing: _builtins.int
         """The effective priority after ageing: 1 to 4 as in Priority, or 5 for an overdue request,
         which is ordered by arrival only.
@@ -667,6 +669,12 @@ class ListQueueResponse(_message.Message):
         """Freed resources are held for the request until this time, or 0 if it has no hold. Its start
         time is then unknown.
         """
+        shortage_share_of: _builtins.str
+        """The providers, GPUs or limit for which the request competes with another agent type, or empty."""
+        shortage_share_millionths: _builtins.int
+        """The agent type's weighted share of that, in millionths. It replaces the dominant share in the
+        queue order.
+        """
         @_builtins.property
         def request(self) -> _types_pb2.Allocation:
             """The request, including its position and estimated start."""
@@ -680,10 +688,12 @@ class ListQueueResponse(_message.Message):
             promised_start_ms: _builtins.int = ...,
             claim: _builtins.bool = ...,
             held_until_ms: _builtins.int = ...,
+            shortage_share_of: _builtins.str = ...,
+            shortage_share_millionths: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held_until_ms", b"held_until_ms", "promised_start_ms", b"promised_start_ms", "request", b"request", "share_millionths", b"share_millionths", "standing", b"standing"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held_until_ms", b"held_until_ms", "promised_start_ms", b"promised_start_ms", "request", b"request", "share_millionths", b"share_millionths", "shortage_share_millionths", b"shortage_share_millionths", "shortage_share_of", b"shortage_share_of", "standing", b"standing"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import TypeVar
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
-from raftalloc.core.fairshare import agents
+from raftalloc.core.fairshare import agents, related
 from raftalloc.core.state.allocations.table import Part
-from raftalloc.core.state.queue.agent_turns import AgentTurns, WaitingAgent
+from raftalloc.core.state.queue.agent_turns import ANY_WORK, AgentTurns, WaitingAgent
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
+
+_Key = TypeVar("_Key")
 
 
 def join(state: State, pending: PendingRequest) -> None:
     """Count a request for its agent, before it enters the queue."""
     if not agents.takes_turns(state):
         return
-    is_waiting = (pending.queued.agent_type, pending.queued.agent_id) in state.queue.turns.waiting
+    waiting = state.queue.turns.waiting.get((pending.queued.agent_type, pending.queued.agent_id))
+    selection = _selection(waiting) if waiting else 0
     rival = state.queue.turns.sole_agent(pending.queued.agent_type)
     rotated_all = agents.rotates_all(state)
     agent = _count_request(state, pending)
-    if not is_waiting:
-        agents.load_holdings(state, agent)
+    if not waiting:
+        agents.load_newcomer(state, agent)
         _update_rivals(state, rival, rotated_all=rotated_all)
-    if update_turn(state, agent) and is_waiting:
+    elif _selection(agent) != selection:
+        agents.load_holdings(state, agent)
+    if update_turn(state, agent) and waiting:
         invalidation.on_reordered(state)
 
 
@@ -52,9 +58,26 @@ def _count_request(state: State, pending: PendingRequest) -> WaitingAgent:
     turns = state.queue.turns
     name = pending.queued.agent_type, pending.queued.agent_id
     agent = pending.agent = turns.waiting.get(name) or turns.add(name)
-    for kind in agents.requested_kinds(state, pending.queued):
-        agent.kinds[kind] = agent.kinds.get(kind, 0) + 1
+    _count_needs(state, agent, pending, +1)
     return agent
+
+
+def _count_needs(state: State, agent: WaitingAgent, pending: PendingRequest, change: int) -> None:
+    kinds = agents.requested_kinds(state, pending.queued)
+    _count(agent.kinds, kinds, change)
+    _count(agent.wants, related.wants_of(state, pending.queued, kinds), change)
+
+
+def _count(counts: dict[_Key, int], keys: list[_Key], change: int) -> None:
+    for key in keys:
+        counts[key] = counts.get(key, 0) + change
+        if not counts[key]:
+            del counts[key]
+
+
+def _selection(agent: WaitingAgent) -> int:
+    """Return a number that changes if one request changes which of its agent's allocations count."""
+    return 0 if ANY_WORK in agent.wants else len(agent.wants)
 
 
 def leave(state: State, pending: PendingRequest) -> None:
@@ -63,16 +86,17 @@ def leave(state: State, pending: PendingRequest) -> None:
     if agent is None:
         return
     kind_count = len(agent.kinds)
-    for kind in agents.requested_kinds(state, pending.queued):
-        agent.kinds[kind] -= 1
-        if not agent.kinds[kind]:
-            del agent.kinds[kind]
+    selection = _selection(agent)
+    _count_needs(state, agent, pending, -1)
     if not agent.kinds:
         rotated_all = agents.rotates_all(state)
         state.queue.turns.remove(agent)
         rival = state.queue.turns.sole_agent(pending.queued.agent_type)
         _update_rivals(state, rival, rotated_all=rotated_all)
-    elif len(agent.kinds) < kind_count and update_turn(state, agent):
+        return
+    if has_new_selection := _selection(agent) != selection:
+        agents.load_holdings(state, agent)
+    if (has_new_selection or len(agent.kinds) < kind_count) and update_turn(state, agent):
         invalidation.on_reordered(state)
 
 
@@ -93,13 +117,26 @@ def charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
     agent = state.queue.turns.waiting.get(
         (text(cells["agent_type"][row]), text(cells["agent"][row]))
     )
-    if agent is None:
+    if agent is None or not related.is_related(state, agent, row):
         return
     agents.add_amounts(agent, [(kind, sign * amount) for kind, amount, _ in parts])
     agent.served = max(agent.served, cells["token"][row])
     # Other changes reach the queue through the share of the agent's own quota.
     if update_turn(state, agent) and (cells["reservation_id"][row] or cells["replaces"][row]):
         invalidation.on_reordered(state)
+
+
+def on_suppliers_redefined(state: State) -> None:
+    """Find the holdings of the agents that name providers or GPU models, which may now match others."""
+    selective = {
+        name: agent
+        for name, agent in work.counted(state.queue.turns.waiting.items(), 2)
+        if any(want.is_selective for want in agent.wants)
+    }
+    if selective:
+        agents.load_all_holdings(state, selective)
+    for agent in work.counted(selective.values(), 3):
+        update_turn(state, agent)
 
 
 def on_capacity_changed(state: State) -> None:

@@ -32,6 +32,7 @@ from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
 from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
 from raftalloc.core.scheduler.order.ranking import has_one_rank
+from raftalloc.core.scheduler.order.shortages import index as shortages
 from raftalloc.core.scheduler.reservations.draws import draw_rules
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.queue.buckets import UNKNOWN
@@ -44,6 +45,7 @@ TYPE_SETTINGS = dict.fromkeys((
     ReservationDefined, ReservationMade, ReservationEnded,
 ))  # fmt: skip
 """The events that can change `Caches.named_types`."""
+_IDLE_QUEUE_MS = 60_000
 
 # Time
 
@@ -66,6 +68,8 @@ def on_entry(state: State, previous_ms: int) -> None:
         recheck_draw_plans(state)
     if state.waits.holds:  # A request may have become overdue, and so outrank one.
         _wake_suppliers(state, state.waits.by_supplier)
+    if not state.queue.requests and state.now_ms > state.caches.dequeued_ms + _IDLE_QUEUE_MS:
+        state.caches.shortages = None
     if state.quotas.bursts:
         state.freed.quotas.update(dict.fromkeys(burst.refilled_since(state, previous_ms)))
 
@@ -121,6 +125,7 @@ def on_arrays_widened(state: State) -> None:
 def on_kind_replaced(state: State) -> None:
     """Drop everything that knows a column by its former kind."""
     state.caches.demands.clear()
+    state.caches.shortages = None
     state.caches.fragmentation = None
     state.caches.weights_version = -1
     state.fleet.filters.clear()
@@ -139,7 +144,7 @@ def on_pools_changed(state: State) -> None:
     """Handle a change to the suppliers that requests may use."""
     _drop_feasibility(state)
     state.caches.backfill_key = None
-    state.caches.shares.clear()
+    _drop_shares(state)
     state.planned_starts.mark_all_unchecked()
     wake_all(state)
 
@@ -173,7 +178,7 @@ def on_type_settings_changed(state: State) -> None:
 
 def on_quota_collected(state: State) -> None:
     """Handle the removal of an idle quota, whose weight no longer dilutes its siblings' shares."""
-    state.caches.shares.clear()
+    _drop_shares(state)
     wake_all(state)
 
 
@@ -224,7 +229,7 @@ def on_budget_delegated(state: State, token: str) -> None:
 
 def on_shares_changed(state: State) -> None:
     """Handle a change to the weights, totals or history behind every fair share."""
-    state.caches.shares.clear()
+    _drop_shares(state)
     on_order_changed(state)
 
 
@@ -266,9 +271,19 @@ def _on_pools_charged(state: State, suppliers: Iterable[int]) -> None:
 
 def on_quota_charged(state: State, quota: int, sign: int) -> None:
     """Handle usage that is added to (+1) or removed from (-1) a quota."""
-    state.caches.shares.invalidate(list(state.quotas.chain(quota)))
+    chain = list(state.quotas.chain(quota))
+    state.caches.shares.invalidate(chain)
+    if index := shortages.cached(state):
+        index.profiles.mark_quotas(chain)
     if sign < 0:
         _wake_quota(state, quota)
+
+
+def on_allocation_charged(state: State, row: int, quota: int, sign: int) -> None:
+    """Do `on_quota_charged` for an allocation."""
+    if index := shortages.cached(state):
+        index.on_charged(state, row, sign)
+    on_quota_charged(state, quota, sign)
 
 
 def on_drawn(state: State) -> None:
@@ -308,6 +323,8 @@ def on_batch_applied(state: State) -> None:
     caches = state.caches
     matrix = state.fleet.matrix
     caches.shares.clear()
+    if index := shortages.cached(state):
+        index.on_batch_applied(state)
     for row in list(caches.timelines):
         if matrix.row_versions.item(row) == matrix.version:
             del caches.timelines[row]
@@ -505,8 +522,9 @@ def on_reordered(state: State) -> None:
 
 
 def after_event(state: State) -> None:
-    """Retry the requests behind planned starts if a kind has become contested, or no longer is."""
+    """Retry the requests behind planned starts if what teams compete for has changed."""
     shares = state.caches.shares
+    shortages.follow(state)
     if shares.is_contest_stale:
         counting.of(state).refresh(state)
     if shares.has_contest_changed:
@@ -634,6 +652,12 @@ def _drop_timelines(state: State, rows: Iterable[int]) -> None:
         state.caches.timelines.pop(row, None)
         state.caches.spare.invalidate(row)
         state.planned_starts.mark_unchecked(state.fleet.ids[row])
+
+
+def _drop_shares(state: State) -> None:
+    state.caches.shares.clear()
+    if index := shortages.cached(state):
+        index.on_settings_changed()
 
 
 def _drop_feasibility(state: State) -> None:

@@ -2,6 +2,7 @@
 
 The agent that holds least goes first: its holdings are the largest fraction of the fleet that it has of
 any kind that it waits for. Among equals, the one whose last grant is oldest goes first.
+Only the allocations that `related` selects count.
 
 An agent that waits alone for its type has the first turn. Types with equal shares therefore keep the order
 of arrival. Otherwise every newcomer would pass the old requests, and outdate their plans.
@@ -19,6 +20,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare import related
 from raftalloc.core.model.events import Queued
 from raftalloc.core.state.queue.agent_turns import FIRST_TURN, AgentName, AgentTurn, WaitingAgent
 from raftalloc.core.state.root import State
@@ -83,13 +85,20 @@ def turn_of(state: State, queued: Queued, *, is_in_type: bool = False) -> AgentT
         return FIRST_TURN
     agent = WaitingAgent(name, 0, turns.remembered.get(name, 0))
     agent.kinds = dict.fromkeys(requested_kinds(state, queued), 1)
-    load_holdings(state, agent)
+    agent.wants = dict.fromkeys(related.wants_of(state, queued, list(agent.kinds)), 1)
+    load_newcomer(state, agent)
     return turn_in_type(state, agent) if is_in_type else compute_turn(state, agent)
 
 
-def load_holdings(state: State, agent: WaitingAgent) -> None:
+def load_newcomer(state: State, agent: WaitingAgent) -> None:
     """Find the allocations and the last service of an agent that begins to wait."""
     agent.served = max(agent.served, newcomer_service(state))
+    load_holdings(state, agent)
+
+
+def load_holdings(state: State, agent: WaitingAgent) -> None:
+    """Find the allocations that count for an agent."""
+    agent.amounts.clear()
     type_number, id_number = map(state.strings.find, agent.name)
     if min(type_number, id_number) < 0:
         return  # The table stores interned strings, so no allocation has this agent.
@@ -112,6 +121,7 @@ def load_all_holdings(state: State, agents: Mapping[AgentName, WaitingAgent]) ->
     order = keys.argsort(kind="stable")
     rows, keys = rows[order], keys[order]
     for agent in work.counted(agents.values(), 2):
+        agent.amounts.clear()
         type_number, id_number = map(state.strings.find, agent.name)
         if min(type_number, id_number) >= 0:
             key = type_number << 32 | id_number
@@ -119,6 +129,8 @@ def load_all_holdings(state: State, agents: Mapping[AgentName, WaitingAgent]) ->
 
 
 def _add_holdings(state: State, agent: WaitingAgent, rows: Column) -> None:
+    if len(rows):
+        rows = rows[related.select_related(state, agent, rows)]
     if not len(rows):
         return
     work.spend(20 + len(rows) // 20)

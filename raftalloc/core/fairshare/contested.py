@@ -44,19 +44,27 @@ def counted_usage(state: State, row: int, usage: Amounts, unit: int) -> Amounts:
     # Most kinds have no sole user.
     kinds = (kind for kind in usage if by_kind.get(kind) == () or counts_kind(state, row, kind))
     counted = {kind: usage[kind] for kind in kinds}
-    quotas = state.quotas
-    if not (state.pools.by_tenant or quotas.lending.active or state.reservations.by_id):
+    if not has_exemptions(state):
         return counted
-    exempt = (_exempt_usage if state.rules.idle_reservations_exempt else rules5.exempt_usage)(
-        state, row
-    )
-    if row >= 0 and state.pools.by_tenant:
-        exempt = np.maximum(pool_usage(state, row), exempt)
+    exempt = exempt_usage(state, row)
     left = {kind: amount - unit * exempt.item(kind) for kind, amount in counted.items()}
     return {kind: amount for kind, amount in left.items() if amount > 0}
 
 
-def _exempt_usage(state: State, row: int) -> Column:
+def has_exemptions(state: State) -> bool:
+    return bool(state.pools.by_tenant or state.quotas.lending.active or state.reservations.by_id)
+
+
+def exempt_usage(state: State, row: int) -> Column:
+    """Return the usage that does not count even if others want it, by kind column."""
+    find = _unborrowed_usage if state.rules.idle_reservations_exempt else rules5.exempt_usage
+    exempt = find(state, row)
+    if row >= 0 and state.pools.by_tenant:
+        exempt = np.maximum(pool_usage(state, row), exempt)
+    return exempt
+
+
+def _unborrowed_usage(state: State, row: int) -> Column:
     """Return what open reservations have not granted, plus the usage that borrows nothing, by kind column."""
     quotas = state.quotas
     exempt: Column = quotas.held[max(row, ~row)]

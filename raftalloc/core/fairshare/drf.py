@@ -23,6 +23,8 @@ departures from the paper make the order total and a function of the state alone
   attempt and the next one uses its own share.
 - Usage is capped per kind instead of scaling whole vectors, which keeps sums exact.
 
+A request with a shortage ranks by `shortages` instead. That is one resource, so nothing is scaled.
+
 With members sorted by usage / weight and prefix sums, a share costs O(kinds log members). Results
 are cached, and a grant invalidates only its own top-level subtree.
 """
@@ -46,6 +48,7 @@ from raftalloc.core.fairshare.hierarchy import (
     ranking_path,
     usage_scale,
 )
+from raftalloc.core.fairshare.shortages import Shortage, Shortages
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.quotas.shares import (
@@ -60,10 +63,13 @@ from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 
 ANY_KIND = -1
-Requester = tuple[str, int]
-"""An agent type and the dominant kind of its demand, or `ANY_KIND` if that is irrelevant."""
+Basis = int | Shortages
+"""What a request waits for: its shortages, or else its dominant kind, or `ANY_KIND` if that is irrelevant."""
+Requester = tuple[str, Basis]
+"""An agent type, and the basis of its share."""
 Member = tuple[int, dict[int, int]]
 """A member's weight in thousandths and its nonzero usage by kind."""
+_PATH_KEY = cmp_to_key(compare_share_paths)
 
 
 def quota_share(state: State, agent_type: str) -> Share:
@@ -96,7 +102,7 @@ def display_share(state: State, agent_type: str) -> Share:
 
 def share_levels(state: State, requester: Requester) -> SharePath:
     """Return a requester's share at each level of the tree, from the top down."""
-    name, kind = requester
+    name, basis = requester
     row = state.quotas.row(name)
     if state.caches.shares.is_contest_stale:
         counting.of(state).refresh(state)
@@ -106,9 +112,13 @@ def share_levels(state: State, requester: Requester) -> SharePath:
         return (ZERO_SHARE,)
     path = _cached_path(state, row)
     below = state.caches.shares.paths.setdefault(path[-1], {})
-    cached = below.get((row, kind))
+    cached = below.get((row, basis))
     if cached is None:
-        cached = below[row, kind] = _compute_levels(state, path, kind)
+        if isinstance(basis, int):
+            cached = _compute_levels(state, path, basis)
+        else:
+            cached = max((_shortage_levels(state, path, each) for each in basis), key=_PATH_KEY)
+        below[row, basis] = cached
     return cached
 
 
@@ -144,6 +154,21 @@ def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
     for quota_row in above:
         levels.append(_get_group(state, quota_row).share(levels[-1], kind))
     return tuple(reversed(levels))
+
+
+def _shortage_levels(state: State, path: list[int], shortage: Shortage) -> SharePath:
+    levels = []
+    for row in reversed(path):
+        known = state.caches.shares.of_shortages.setdefault(row, {})
+        if shortage not in known:
+            if shortage.ranks(state, row):
+                known[shortage] = shortage.share(state, row)
+            else:
+                known[shortage] = quota_share(state, state.quotas.names[row])
+        levels.append(known[shortage])
+    if is_group(state, path[0]):
+        levels.append(shortage.share(state, ~path[0]))
+    return tuple(levels)
 
 
 def depends_on_all_usage(state: State) -> bool:
@@ -213,8 +238,8 @@ def rank_depends_on_kind(state: State) -> bool:
     return not (is_flat(state) or state.queue.uses_fair_tree())
 
 
-def requester_key(state: State, agent_type: str, demand: Vector) -> Requester:
-    """Return the key by which a request is ranked."""
+def requester_key(state: State, agent_type: str, demand: Vector) -> tuple[str, int]:
+    """Return the key of a request that has no shortage."""
     if not rank_depends_on_kind(state):
         return agent_type, ANY_KIND
     cached = state.caches.shares.dominant.get(demand)
@@ -236,80 +261,73 @@ def _dominant_kind(state: State, demand: Vector) -> int:
     return best_kind
 
 
-def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> list[Requester]:
-    """Return all requesters tied for the lowest share."""
-    least: list[Requester] = []
-    lowest: SharePath = (ZERO_SHARE,)
-    for requester, levels in _share_paths(state, list(requesters)).items():
-        order = compare_share_paths(levels, lowest) if least else -1
-        if order < 0:
-            least = [requester]
-            lowest = levels
-        elif order == 0:
-            least.append(requester)
-    return least
-
-
-def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
-    """Return dense ranks starting at 0. Equal shares get equal ranks."""
+def exceed_lowest(state: State, requesters: Sequence[Requester]) -> list[bool]:
+    """Return whether each requester's share is above the lowest of them."""
     if has_one_level(state):
-        listed = list(requesters)
-        return dict(zip(listed, rank_types(state, [name for name, _ in listed]), strict=True))
-    paths = _share_paths(state, list(requesters))
-    distinct = sorted(dict.fromkeys(paths.values()), key=cmp_to_key(compare_share_paths))
+        keys = share_keys(state, requesters)
+        return list(map(min(keys).__ne__, keys))
+    paths = _share_paths(state, requesters)
+    distinct = dict.fromkeys(paths)
+    lowest = min(distinct, key=_PATH_KEY)
+    exceeds = {path: compare_share_paths(path, lowest) > 0 for path in distinct}
+    return list(map(exceeds.__getitem__, paths))
+
+
+def dense_ranks(state: State, requesters: Sequence[Requester]) -> list[int]:
+    """Rank requesters from 0. Equal shares get equal ranks."""
+    if has_one_level(state):
+        keys = share_keys(state, requesters)
+        rank_by_key = dict(zip(sorted(dict.fromkeys(keys)), count(), strict=False))
+        return list(map(rank_by_key.__getitem__, keys))
+    paths = _share_paths(state, requesters)
+    distinct = sorted(dict.fromkeys(paths), key=_PATH_KEY)
     steps = (compare_share_paths(lower, higher) < 0 for lower, higher in pairwise(distinct))
     ranks = dict(zip(distinct, accumulate(steps, initial=0), strict=False))
-    return {requester: ranks[levels] for requester, levels in paths.items()}
+    return list(map(ranks.__getitem__, paths))
 
 
-def _share_paths(state: State, requesters: list[Requester]) -> dict[Requester, SharePath]:
+def _share_paths(state: State, requesters: Sequence[Requester]) -> list[SharePath]:
     """Return `share_levels` for each requester, reading the cached ones directly."""
     cache = state.caches.shares
     if cache.is_contest_stale:
         counting.of(state).refresh(state)
     by_top = {} if state.queue.uses_fair_tree() else cache.paths
     rows = state.quotas.rows_of([name for name, _ in requesters])
-    paths = {}
+    work.spend(5 * len(requesters))
+    paths = []
     for requester, row in zip(requesters, rows, strict=True):
         path = cache.ranking_paths.get(row)
         below = by_top.get(path[-1]) if path else None
         cached = below.get((row, requester[1])) if below else None
-        paths[requester] = cached or share_levels(state, requester)
+        paths.append(cached or share_levels(state, requester))
     return paths
 
 
 def has_one_level(state: State) -> bool:
-    """Return whether `quota_share` alone ranks every requester."""
+    """Return whether a single share ranks every requester."""
     return is_flat(state) and not state.queue.uses_fair_tree()
 
 
-def share_keys(state: State, agent_types: Sequence[str]) -> list[int]:
-    """Scale each `quota_share` to an integer of the same order and ties, which compares much faster."""
+def share_keys(state: State, requesters: Sequence[Requester]) -> list[int]:
+    """Scale shares of one level to integers of the same order and ties, which compare much faster."""
     cache = state.caches.shares
     if cache.is_contest_stale:
         counting.of(state).refresh(state)
     keys = cache.keys
-    rows = state.quotas.rows_of(agent_types)
-    work.spend(5 + len(rows) // 2)
-    for row in filterfalse(keys.__contains__, rows):
+    work.spend(5 + len(requesters) // 2)
+    for requester in filterfalse(keys.__contains__, requesters):
         work.spend(10)
-        share = quota_share(state, state.quotas.names[row]) if row >= 0 else ZERO_SHARE
+        (share,) = share_levels(state, requester)
         if (bits := max(share).bit_length()) > cache.key_bits:
             cache.key_bits = 2 * bits
             keys.clear()
-            return share_keys(state, agent_types)
+            return share_keys(state, requesters)
         # Distinct fractions with denominators below 2^n differ by more than 2^-2n.
         numerator, denominator = share
-        infinite = 1 << 3 * cache.key_bits
-        keys[row] = (numerator << 2 * cache.key_bits) // denominator if denominator else infinite
-    return list(map(keys.__getitem__, rows))
-
-
-def rank_types(state: State, agent_types: Sequence[str]) -> list[int]:
-    """Return the dense ranks of agent types, if the tree `has_one_level`."""
-    keys = share_keys(state, agent_types)
-    rank_by_key = dict(zip(sorted(dict.fromkeys(keys)), count(), strict=False))
-    return list(map(rank_by_key.__getitem__, keys))
+        scaled = numerator << 2 * cache.key_bits
+        keys[requester] = scaled // denominator if denominator else 1 << 3 * cache.key_bits
+        cache.keyed.setdefault(state.quotas.row(requester[0]), []).append(requester)
+    return list(map(keys.__getitem__, requesters))
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,10 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.evolve.agent_turns import update_turn
 from raftalloc.core.fairshare.agents import add_amounts
+from raftalloc.core.fairshare.related import select_related
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.quantities import KINDS_MAX
-from raftalloc.core.state.queue.agent_turns import WaitingAgent
+from raftalloc.core.state.queue.agent_turns import ANY_WORK, WaitingAgent
 from raftalloc.core.state.root import State
 
 
@@ -38,6 +39,7 @@ class WaitingHolders:
         self.of_releases[released_rows >= 0] = self._number(
             columns["agent_type"][rows].astype(np.int64), text, lambda: columns["agent"][rows], text
         )
+        self.of_releases = self._only_related(self.of_releases, released_rows)
         self._releases = np.flatnonzero(self.of_releases)
         rows = released_rows[self._releases]
         width = int(columns["kind_count"][rows].max(initial=0))
@@ -86,6 +88,15 @@ class WaitingHolders:
         numbers[selected] = np.array([agent.number if agent else 0 for agent in found])[indexes]
         return numbers
 
+    def _only_related(self, numbers: Column, rows: Column) -> Column:
+        """Replace the agent numbers of the allocations that do not count for a turn by 0."""
+        numbers = numbers.copy()
+        for agent in work.counted(self.agents.values(), 1):
+            if ANY_WORK not in agent.wants:
+                (own,) = (numbers == agent.number).nonzero()
+                numbers[own] *= select_related(self._state, agent, rows[own])
+        return numbers
+
     def moves_head(self, numbers: Column) -> Mask:
         """Select the agent numbers whose turn decides the head of a bucket."""
         buckets = self._state.queue.buckets
@@ -105,7 +116,7 @@ class WaitingHolders:
         changes = -self._amounts[is_done].ravel()
         if self._run and grants:
             inputs = self._run.inputs
-            numbers = self.of_grants[:grants]
+            numbers = self._only_related(self.of_grants[:grants], self._run.outputs.rows)
             parts = inputs.starts.item(grants)
             owners = numbers.repeat(np.diff(inputs.starts[: grants + 1]))
             keys = np.append(keys, owners * KINDS_MAX + inputs.kinds[:parts])

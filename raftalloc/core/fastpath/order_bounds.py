@@ -3,7 +3,7 @@
 Under fair sharing every grant and release can change the order. However, DRF shares are monotonic in
 usage at every level of the quota tree. If A's share after all of a run's grants is below B's after
 all of its releases, then A ranks ahead of B throughout the run. There are no bounds for ranks by nominal
-quota, nor for a run that changes which kinds are contested.
+quota, nor for a run that changes which kinds are contested, or that `shortage_guard` does not pass.
 """
 
 from __future__ import annotations
@@ -21,17 +21,14 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import contested, counting, drf, nominal
 from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
+from raftalloc.core.fastpath import shortage_guard
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
-from raftalloc.core.scheduler.order.requesters import (
-    decode_requester,
-    requester_key,
-    requester_numbers,
-)
+from raftalloc.core.scheduler.order.requesters import distinct_requesters, ranking_key
 from raftalloc.core.scheduler.order.rows import dense_ranks
 from raftalloc.core.state.queue import order as queue_order
 from raftalloc.core.state.queue.pending import OVERDUE
@@ -71,7 +68,7 @@ class OrderBounds:
             return not pending.behind and new_class > pending_class
         if new_class == OVERDUE or pending.terms.subpriority or not self._has_monotonic_shares:
             return False
-        least = drf.share_levels(self._min_usage_state, requester_key(state, pending))
+        least = drf.share_levels(self._min_usage_state, ranking_key(state, pending))
         highest = self._new_shares(self._max_usage_state, quota)
         return all(compare_share_paths(share, least) < 0 for share in highest)
 
@@ -88,7 +85,7 @@ class OrderBounds:
         rivals: dict[drf.Requester, list[Queued]] = {}
         for other, own_class in zip(others, classes, strict=True):
             if own_class == lowest:
-                rivals.setdefault(requester_key(state, other), []).append(other)
+                rivals.setdefault(ranking_key(state, other), []).append(other)
         has_subpriority = any(other.terms.subpriority for other in others)
         highest: list[tuple[SharePath, drf.Requester]] = []
         if self._has_monotonic_shares:
@@ -105,7 +102,7 @@ class OrderBounds:
             if nominal.ranks_by_nominal(state) or not self._loses_ties(quota, rivals.get(own, [])):
                 return False
             if list(rivals) == [own]:
-                return True
+                return self._keeps_shortages
             if not highest:
                 return False
             rival = next(share for share, requester in highest if requester != own)
@@ -146,17 +143,19 @@ class OrderBounds:
             state.queue.has_subpriorities()
             or nominal.ranks_by_nominal(state)
             or not _IS_ORDER_BOUNDED
+            or not self._keeps_shortages
         ):
             yield from slots.tolist()
             return
         ids = buckets.head[slots]
         classes = slot_classes(state)[slots]
         requesters = np.full(len(slots), -1)  # For the buckets whose rank ignores shares.
+        distinct: list[drf.Requester] = []
         if state.queue.uses_shares():
-            numbers = requester_numbers(state, slots)
+            distinct, numbers = distinct_requesters(state, slots)
             requesters = np.where(classes < OVERDUE, numbers, -1)
         agents = buckets.agent[slots]
-        tiers = self._rank_bounds(requesters) - classes * _RANKS_PER_CLASS
+        tiers = self._rank_bounds(distinct, requesters) - classes * _RANKS_PER_CLASS
         earliest, latest = tiers * (len(slots) + 2) + self._turn_bounds(agents)
         in_order = np.lexsort((ids, latest))[: heads.BUCKET_SCAN_MAX].tolist()
         counted = (each for each in in_order if always_counts(slots.item(each)))
@@ -179,14 +178,12 @@ class OrderBounds:
             bounds[:, np.isin(agents, list(self._holders.agents))] = [[0], [len(agents) + 1]]
         return bounds
 
-    def _rank_bounds(self, numbers: Column) -> Column:
+    def _rank_bounds(self, distinct: list[drf.Requester], numbers: Column) -> Column:
         """Return the lowest and highest share rank of each requester, shape `(2, numbers)`."""
         state = self._state
-        distinct = np.flatnonzero(np.bincount(numbers + 1)[1:]).tolist()
-        bounds = np.zeros((2, max(distinct, default=0) + 2), np.int64)  # The last is for -1.
+        bounds = np.zeros((2, len(distinct) + 1), np.int64)  # The last is for -1.
         shares: list[tuple[SharePath, int | slice, int]] = []
-        for number in work.counted(distinct, 20):
-            requester = decode_requester(state, number)
+        for number, requester in enumerate(work.counted(distinct, 20)):
             is_changed = drf.ranking_quota(state, requester[0]) in self._changed_quotas
             if not (is_changed or self.shifts_other_shares):
                 shares.append((drf.share_levels(state, requester), slice(2), number))
@@ -232,11 +229,16 @@ class OrderBounds:
         """Whether the run may change the share of a quota whose usage it does not change."""
         if not counting.of(self._state).DEPENDS_ON_OTHERS:
             return False
-        if self._may_overflow or self._releases_in_foreign_pool:
+        if self._may_overflow or self._releases_in_foreign_pool or not self._keeps_shortages:
             return True
         states = self._min_usage_state, self._state, self._max_usage_state
         fewest, current, most = map(contested.sole_users, states)
         return any(contested.changes_shares(self._state, current, each) for each in (fewest, most))
+
+    @cached_property
+    def _keeps_shortages(self) -> bool:
+        """Whether pending requests keep their shortages, and new ones have none."""
+        return shortage_guard.check(self._state, self._run).holds
 
     @cached_property
     def _may_overflow(self) -> bool:

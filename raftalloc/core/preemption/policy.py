@@ -11,6 +11,7 @@ request counts as already charged.
   resort may that leave the borrower below its own nominal quota.
 - If the reclaim setting is `fair`, a borrower may preempt equal or lower priorities if its share ends
   up no higher than the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
+  The same must hold for their shares of the request's shortages, by which the queue ranks them.
 
 A side remains an owner if it also requests kinds of which it has no nominal quota, such as memory
 beside its GPUs. The exception is a kind that the request lacks and another quota owns. Otherwise the
@@ -43,6 +44,8 @@ from raftalloc.core.fairshare.borrowers import (
     common_prefix_length,
     is_fair_preemption,
 )
+from raftalloc.core.fairshare.shortages import Shortage
+from raftalloc.core.fairshare.units import Units
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import GPU_COLUMN
@@ -56,7 +59,8 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
 from raftalloc.core.quota.model_usage import Parts, unreserved_charges
-from raftalloc.core.state.quotas.shares import ZERO_SHARE, SharePath, compare_share_paths
+from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.state.quotas.shares import ZERO_SHARE, SharePath, compare_share_paths, is_less
 from raftalloc.core.state.root import State
 
 
@@ -100,6 +104,7 @@ class VictimPolicy:
         self, state: State, queued: Queued, demand: Demand, members: int, mode: Mode
     ) -> None:
         self._state = state
+        self._request_id = queued.request_id
         self._priority = queued.priority
         self._preemptor_id = queued.behind
         self._mode = mode
@@ -217,6 +222,7 @@ class VictimPolicy:
             may_reclaim = self._may_reclaim_as_owner(borrowed, loss)
         else:
             may_reclaim = bool(borrowed) and self._may_reclaim_as_borrower(side, victims[0], loss)
+            may_reclaim = may_reclaim and not self._undoes_order(side, path[0], victims)
         if may_reclaim:
             borrower_row, _ = path[0]
             return self._state.quotas.names[borrower_row]
@@ -254,6 +260,34 @@ class VictimPolicy:
         if self._state.allocations.get(victim, "priority") > self._priority:
             return False
         return is_fair_preemption(self._initial.share(side), loss.share_before, loss.share_after)
+
+    def _undoes_order(self, side: TreePosition, other: TreePosition, victims: list[int]) -> bool:
+        """Return whether a loss would leave the other side the smaller share of a shortage.
+
+        The queue order would then give it those units again.
+        """
+        other_row, is_direct = other
+        if not (is_direct or self._state.quotas.weights[other_row]):
+            return False  # A quota without weight may borrow only what nobody else wants.
+        for shortage in self._shortages:
+            if lost := self._held_by(victims, shortage.units):
+                own_share = self._initial.share_of(shortage, side)
+                if is_less(self._current.share_of(shortage, other, -lost), own_share):
+                    return True
+        return False
+
+    def _held_by(self, victims: list[int], units: Units) -> int:
+        if units.places is None:  # The kind of a limit may be a derived one.
+            parts = self._charged_parts(victims)
+            return sum(amount for kind, amount in parts if kind == units.kind)
+        return sum(units.held_by(self._state, victim) for victim in victims)
+
+    @cached_property
+    def _shortages(self) -> list[Shortage]:
+        pending = self._state.queue.requests.get(self._request_id)
+        if pending is None or not shortages.applies(self._state):
+            return []
+        return list(shortages.current(self._state).awaited_by(pending.slot))
 
     def _could_be_reclaimed_by(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
         """Return whether `fair` reclaim would let a requeued victim take from the request's side."""

@@ -19,11 +19,9 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.scheduling.saved_request import NO_REQUEUE, build_saved_request
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.scheduler.feasibility import (
-    end_time_ms,
-    role_request,
-)
+from raftalloc.core.scheduler.feasibility import end_time_ms
 from raftalloc.core.scheduler.requeue import build_requeue_spec
+from raftalloc.core.scheduler.roles import role_request
 from raftalloc.core.scheduler.size_options import as_placed
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTAS_MAX

@@ -9,7 +9,7 @@ The new request is built from `again`. `wish` serves here only to find the other
 
 The new request has the original demand, full duration and wait timeout. Its age restarts; otherwise
 it would return overdue and overtake every request made since. It never ranks ahead of its pending
-preemptor, which `Queued.behind` names (see `order.ranking`).
+preemptor, which `Queued.behind` names (see `order.victims`).
 
 Only victims ended at their grace deadline are requeued. A victim that is released during the grace
 period, or whose duration ends in it, has finished its work.

@@ -79,7 +79,7 @@ class FreedResources:
 class Caches:
     """Results that the scheduler reuses, and what outdates each.
 
-    The values typed `object` belong to `core.placement`, a higher layer. The state only drops them.
+    The values typed `object` belong to higher layers. The state only drops them.
 
     Attributes:
         demands: Compiled demands. Dropped to save memory, and when a column gets another kind.
@@ -94,6 +94,8 @@ class Caches:
             reservations, and by changes to allocations that are not applied in place.
         shares: The fair shares of quotas. A change of usage drops those of one quota and its ancestors.
             A change to nodes, quota settings or usage history drops all.
+        shortages: What each queue bucket waits for. It follows usage and settings, and is dropped when a
+            column gets another kind or the queue stays empty.
         released: The last (key, free capacity, free GPU units) that `placement.timeline` computed as if
             a given set of allocations had ended. The key holds that set and the version of the fleet's
             matrix, so nothing needs to drop it.
@@ -123,6 +125,7 @@ class Caches:
     spare: SpareCapacity = field(default_factory=SpareCapacity)
     released: tuple[Hashable, Column, Column] | None = None
     shares: ShareCache = field(default_factory=ShareCache)
+    shortages: object = None
     unplannable: dict[int, None] = field(default_factory=dict)
     new_plans: dict[int, None] = field(default_factory=dict)
     backfill_key: tuple[object, ...] | None = None

@@ -355,10 +355,11 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         position=record.position,
         index=index,
         alternative=record.alternative,
-        levels=[
-            allocator_pb2.ShareLevel(quota=name, share_millionths=share)
-            for name, share in record.levels
-        ],
+        levels=_share_levels(record.levels),
+        shortage_share_of=record.shortage_share.subject if record.shortage_share else "",
+        shortage_levels=_share_levels(
+            record.shortage_share.levels if record.shortage_share else ()
+        ),
         bursts=[
             allocator_pb2.Burst(quota=name, until_ms=until_ms) for name, until_ms in record.bursts
         ],
@@ -374,6 +375,10 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         ],
         never=rejection_to_proto(record.never) if record.never is not None else None,
     )
+
+
+def _share_levels(levels: tuple[tuple[str, int], ...]) -> list[allocator_pb2.ShareLevel]:
+    return [allocator_pb2.ShareLevel(quota=name, share_millionths=share) for name, share in levels]
 
 
 def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
@@ -490,6 +495,10 @@ def queue_row_to_proto(record: records.QueueRow) -> queue_pb2.ListQueueResponse.
         request=pending_to_proto(record.request),
         standing=record.priority_class,
         share_millionths=record.share_millionths,
+        shortage_share_of=record.shortage_share.subject if record.shortage_share else "",
+        shortage_share_millionths=record.shortage_share.levels[-1][1]
+        if record.shortage_share
+        else 0,
         promised_start_ms=record.planned_start_ms,
         held_until_ms=record.held_until_ms,
         claim=record.claim,

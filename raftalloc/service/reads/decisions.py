@@ -44,7 +44,7 @@ from raftalloc.core.quota import durations
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,
 )
-from raftalloc.core.scheduler.feasibility import role_requests
+from raftalloc.core.scheduler.roles import role_requests
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

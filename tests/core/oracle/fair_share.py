@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Queued
 from tests.core.oracle.quota_spec import forest_of
+from tests.core.oracle.shortages import is_related
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World
@@ -39,6 +40,10 @@ def counted(
             left[kind] = amount - (0 if direct else unit * _covered(world, quota, kind))
             left[kind] -= unit * _undrawn(world, quota, kind, direct=direct)
     return {kind: amount for kind, amount in left.items() if amount > 0}
+
+
+def borrowed(world: World, quota: str, kind: str) -> int:
+    return world.charged(quota, kind) - _covered(world, quota, kind) - _undrawn(world, quota, kind)
 
 
 def _undrawn(world: World, quota: str, kind: str, *, direct: bool = False) -> int:
@@ -155,12 +160,12 @@ def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
     name = queued.agent_type, queued.agent_id
     others = set(map(_agent, requests_beside(world, world.newcomer))) - {name}
     agents = waiting_agents(world)
-    served = _last_service(world, name, is_new=name not in agents)
+    waiting = agents.get(name, [queued])
+    served = _last_service(world, name, waiting, is_new=name not in agents)
     if all(agent_type != queued.agent_type for agent_type, _ in others):
-        has_any_rivals = len(agents) > len(dict(agents))
+        has_any_rivals = len(agents) > len(dict(agents.keys()))
         return Fraction(0), served * has_any_rivals
-    waiting = [each for each in requests_beside(world, None) if _agent(each) == name] or [queued]
-    grants = _grants(world, name)
+    grants = _grants(world, name, waiting)
     parts = [Fraction(0)]
     for kind in {kind for each in waiting for kind, _ in each.demand}:
         if amount := sum(dict(grant.demand).get(kind, 0) for grant in grants):
@@ -170,28 +175,34 @@ def agent_turn(world: World, queued: Queued) -> tuple[Fraction, int]:
     return max(parts), served
 
 
-def _last_service(world: World, name: tuple[str, str], *, is_new: bool) -> int:
-    tokens = [grant.token for grant in _grants(world, name)]
+def _last_service(
+    world: World, name: tuple[str, str], requests: list[Queued], *, is_new: bool
+) -> int:
+    tokens = [grant.token for grant in _grants(world, name, requests)]
     return max(world.served.get(name, 0), (world.token - 1) * is_new, *tokens)
 
 
-def record_services(world: World, waited: set[tuple[str, str]]) -> None:
+def record_services(world: World, waited: dict[tuple[str, str], list[Queued]]) -> None:
     """Note the tokens of the agents that wait, or did before the latest event. An empty queue forgets."""
     if not (world.waiting and takes_turns(world)):
         world.served.clear()
         return
-    for name in waited | waiting_agents(world):
-        world.served[name] = _last_service(world, name, is_new=name not in waited)
+    for name, requests in (*waited.items(), *waiting_agents(world).items()):
+        world.served[name] = _last_service(world, name, requests, is_new=name not in waited)
 
 
-def waiting_agents(world: World) -> set[tuple[str, str]]:
-    return set(map(_agent, requests_beside(world, None)))
+def waiting_agents(world: World) -> dict[tuple[str, str], list[Queued]]:
+    by_agent: dict[tuple[str, str], list[Queued]] = {}
+    for queued in requests_beside(world, None):
+        by_agent.setdefault(_agent(queued), []).append(queued)
+    return by_agent
 
 
 def _agent(source) -> tuple[str, str]:
     return source.agent_type, source.agent_id
 
 
-def _grants(world: World, name: tuple[str, str]) -> list:
+def _grants(world: World, name: tuple[str, str], requests: list[Queued]) -> list:
     own = (live for live in world.live.values() if _agent(live.grant) == name)
-    return [live.grant for live in own if not world.original_of(live)]
+    grants = (live.grant for live in own if not world.original_of(live))
+    return [grant for grant in grants if any(is_related(world, grant, each) for each in requests)]

@@ -9,7 +9,7 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Promised
 from raftalloc.core.scheduler.backfill import planning
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order import ranking, rules7
 from raftalloc.core.scheduler.screening import ceilings
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
@@ -62,7 +62,7 @@ def test_a_grant_that_competes_with_no_request_does_not_sort_the_queue(spy):
 
 def test_rules_6_sort_the_queue_again_only_after_a_waiting_tenants_share_changes(spy):
     replica = with_plan(rules=6)
-    sorts = spy(ranking, "slots_in_order")
+    sorts = spy(rules7, "slots_in_order")
     replica.submit(replica.grant("x", disk=1))
     assert not sorts.called
     replica.grant("b", disk=1)

@@ -7,7 +7,6 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted
 from raftalloc.core.scheduler import turn
-from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.screening.candidates import Candidates
 from tests.core.support.commands import allocate, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
@@ -19,13 +18,9 @@ from tools.bench.busy.simulated.shortage_queue import ShortageQueue
 
 def disable_screening(monkeypatch):
     """Make every pass try every bucket."""
-    select = Candidates.__init__
 
     def select_all(candidates, state, slots, cursors):
-        if ranking.depends_on_blocked_slots(state):  # The frozen screen is part of the order.
-            select(candidates, state, slots, cursors)
-        else:
-            candidates.mask = slots & state.queue.buckets.all_slots()
+        candidates.mask = slots & state.queue.buckets.all_slots()
 
     monkeypatch.setattr(Candidates, "__init__", select_all)
     monkeypatch.setattr(Candidates, "screen_after_failure", Mock())
@@ -55,6 +50,10 @@ def test_a_grant_beside_a_queue_takes_few_attempts(shortage):
     costs = ShortageQueue(shortage, depth=50).run(releases=60)
     assert costs.competing_grants > 0
     assert costs.attempts_per_grant < 2.5
+
+
+def test_requeued_victims_add_no_attempts():
+    assert ShortageQueue("provider", depth=50, victims=2).run(releases=60).attempts_per_grant < 2.5
 
 
 def test_a_request_whose_imposed_end_precedes_a_plan_may_use_the_planned_quota():

@@ -126,11 +126,7 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         output.print_line(f"rule {rule.name} of quota {rule.quota} {_describe_rule(rule)}")
     if response.position:
         output.print_line(f"queue position: {response.position}")
-    if len(response.levels) > 1:
-        shares = ", ".join(
-            f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in response.levels
-        )
-        output.print_line(f"shares that rank it within its priority class: {shares}")
+    _print_shares(response)
     filtered = ", ".join(f"{count} by {name}" for name, count in response.filtered.items() if count)
     nodes = f"{response.feasible_count} of {response.nodes_count} nodes are feasible"
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
@@ -147,6 +143,14 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         output.print_line(f"smallest change that would let it start{suffix}: {changes}")
     if response.HasField("estimate"):
         _print_estimate(response.estimate)
+
+
+def _print_shares(response: allocator_pb2.ExplainResponse) -> None:
+    levels = response.shortage_levels or response.levels
+    if levels and (response.shortage_levels or len(levels) > 1 or response.position > 1):
+        shares = ", ".join(f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in levels)
+        subject = response.shortage_share_of or "the fleet"
+        output.print_line(f"ranked within its priority by share of {subject}: {shares}")
 
 
 def _print_shortages(response: allocator_pb2.ExplainResponse) -> None:

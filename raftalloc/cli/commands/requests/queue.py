@@ -315,7 +315,7 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
             row.request.agent_type,
             output.enum_name(types_pb2.Priority.Name(row.request.priority)),
             "overdue" if row.standing > types_pb2.PRIORITY_CRITICAL else str(row.standing),
-            f"{row.share_millionths / 10_000:.1f}%",
+            _format_share(row),
             _format_planned_start(row),
             _format_estimate(row.request.estimate),
             _format_demand(row.request),
@@ -366,6 +366,12 @@ def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
     if reason == "NOT_READY":
         return "being estimated"
     return reason.lower().replace("_", " ") or "-"
+
+
+def _format_share(row: queue_pb2.ListQueueResponse.Row) -> str:
+    if row.shortage_share_of:
+        return f"{row.shortage_share_millionths / 10_000:.1f}% of {row.shortage_share_of}"
+    return f"{row.share_millionths / 10_000:.1f}%"
 
 
 def _format_planned_start(row: queue_pb2.ListQueueResponse.Row) -> str:

@@ -53,11 +53,9 @@ from raftalloc.core.scheduler.backfill.rules6 import QueueScan
 from raftalloc.core.scheduler.backfill.spare_kinds import mark_spare_kinds, tighten_plans
 from raftalloc.core.scheduler.backfill.standby import refilled_owners, widen_holds
 from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start, known_start
-from raftalloc.core.scheduler.feasibility import (
-    role_requests,
-)
 from raftalloc.core.scheduler.order import overdue
 from raftalloc.core.scheduler.order.classes import may_hold
+from raftalloc.core.scheduler.roles import role_requests
 from raftalloc.core.state.queue.buckets import CAPACITY, PROVIDER, QUOTA
 from raftalloc.core.state.queue.plans import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State

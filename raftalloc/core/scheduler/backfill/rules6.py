@@ -24,7 +24,7 @@ from raftalloc.core.scheduler.backfill.heads import (
     needs_plan,
     quota_allows,
 )
-from raftalloc.core.scheduler.order import pairs, ranking
+from raftalloc.core.scheduler.order import pairs, ranking, rules7
 from raftalloc.core.scheduler.order.classes import is_overdue
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     may_draw_in_part,
@@ -91,7 +91,7 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
         return
     quota_rivals_left = depth if state.rules.planned_quota else 0
     quota_path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
-    for slot in islice(ranking.slots_in_order(state), heads.BUCKET_SCAN_MAX):
+    for slot in islice(rules7.slots_in_order(state), heads.BUCKET_SCAN_MAX):
         work.spend(20)
         head = requests[buckets.at(slot).head]
         if head.queued.request_id == queued.request_id or not rank.is_behind(head):
@@ -150,7 +150,7 @@ def _all_heads_planned(state: State, depth: int) -> bool:
     protected_count = min(depth, int(np.count_nonzero(state.queue.buckets.plannable_slots())))
     if len(state.planned_starts.by_id) < protected_count:
         return False
-    head_ids = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state))
+    head_ids = (state.queue.buckets.at(slot).head for slot in rules7.slots_in_order(state))
     plans = map(state.planned_starts.by_id.get, islice(head_ids, depth))
     return all(plan is not None and not awaits_release(state, plan) for plan in plans)
 

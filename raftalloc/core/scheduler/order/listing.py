@@ -1,4 +1,4 @@
-"""Put all pending requests in the queue order, for queries."""
+"""Put all pending requests in the queue order."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.order import victims
 from raftalloc.core.scheduler.order.classes import aged_classes
 from raftalloc.core.scheduler.order.rows import RequestRows, sort_rows
 from raftalloc.core.state.root import State
@@ -40,6 +42,12 @@ def ahead_of(state: State, request_id: int) -> Mask:
     return ahead
 
 
+def keys_of(state: State, request_ids: Column) -> list[Column]:
+    """Return every key but arrival for some pending requests, the most significant first."""
+    rows = np.array(list(map(state.queue.columns.rows.__getitem__, request_ids.tolist())))
+    return [key[rows] for key in _request_keys(state)]
+
+
 def _request_keys(state: State) -> list[Column]:
     """Return every key but arrival, for the rows of `Queue.columns`. The first is the negated class."""
     queue = state.queue
@@ -55,19 +63,21 @@ def _request_keys(state: State) -> list[Column]:
     keys = RequestRows(state, fields.slot, fields.request_id, fields.agent).columns_with_class(
         classes
     )
-    if queue.buckets.requeued_count:
-        _follow_preemptors(state, keys)
-    return keys
+    return _follow_preemptors(state, keys) if queue.buckets.requeued_count else keys
 
 
-def _follow_preemptors(state: State, keys: list[Column]) -> None:
+def _follow_preemptors(state: State, keys: list[Column]) -> list[Column]:
     """Give each requeued victim the keys of its pending preemptor, if that ranks later."""
-    fields = state.queue.columns.fields()
-    rows = state.queue.columns.rows
-    # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
-    for request_id in work.counted(sorted(fields.request_id[fields.behind > 0].tolist()), 1):
-        row = rows[request_id]
-        preemptor_row = rows.get(fields.behind.item(row), row)
-        if [key.item(row) for key in keys] < [key.item(preemptor_row) for key in keys]:
-            for key in keys:
-                key[row] = key[preemptor_row]
+    queue = state.queue
+    fields = queue.columns.fields()
+    rows = queue.columns.rows
+
+    def precedes(first: Queued, second: Queued) -> bool:
+        first_row, second_row = rows[first.request_id], rows[second.request_id]
+        return [key.item(first_row) for key in keys] < [key.item(second_row) for key in keys]
+
+    sources = np.arange(len(fields.slot))
+    for request_id in work.counted(fields.request_id[fields.behind > 0].tolist(), 3):
+        ranked = victims.ranked_as(state, queue.requests[request_id].queued, precedes)
+        sources[rows[request_id]] = rows[ranked.request_id]
+    return [key[sources] for key in keys]

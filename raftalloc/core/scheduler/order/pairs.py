@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from raftalloc.core.fairshare import agents, counting, drf, nominal
 from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.order import victims
 from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
-from raftalloc.core.scheduler.order.requesters import requester_key
+from raftalloc.core.scheduler.order.requesters import ranking_key
 from raftalloc.core.state.queue.agent_turns import AgentTurn
 from raftalloc.core.state.queue.order import KEYS, ByField
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
@@ -44,25 +45,23 @@ class QueueRank:
         return order < 0 if order else pending.queued.request_id < self._request_id
 
     def _ranked_as(self, queued: Queued) -> Queued:
-        """Return a request itself, or its pending preemptor if that ranks later."""
-        latest = queued
-        while preemptor := self._state.queue.requests.get(queued.behind):
-            queued = preemptor.queued
-            if self._comparison.compare(latest, queued) < 0:
-                latest = queued
-        return latest
+        if not queued.behind:
+            return queued
+        return victims.ranked_as(self._state, queued, self._comparison.precedes)
 
 
 class _Comparison:
     """Implements `order.Requests` for a pair. A negative result puts the first request first."""
 
     def __init__(self, state: State, queued: Queued, *, is_new: bool) -> None:
+        self._new = queued if is_new else None
         self._nominal_ranks = None
         if nominal.ranks_by_nominal(state):
-            self._nominal_ranks = nominal.slot_ranks(state, queued if is_new else None)
+            self._nominal_ranks = nominal.slot_ranks(state, self._new)
+        self._state = self._share_state = state
         if is_new and state.queue.uses_shares():
-            state = counting.of(state).assuming_request(state, queued)
-        self._state = state
+            self._share_state = counting.of(state).assuming_request(state, queued)
+        self._requesters: dict[int, drf.Requester] = {}
         self._first = self._second = queued
         self._turns: dict[tuple[int, bool], AgentTurn] = {}
 
@@ -78,6 +77,9 @@ class _Comparison:
                 return difference
         return 0
 
+    def precedes(self, first: Queued, second: Queued) -> bool:
+        return self.compare(first, second) < 0
+
     def uses_priorities(self) -> bool:
         return self._state.queue.uses_priorities()
 
@@ -91,10 +93,10 @@ class _Comparison:
         return int(ranks.item(self._slot(self._first)) - ranks.item(self._slot(self._second)))
 
     def share_ranks(self) -> int:
-        state = self._state
+        state = self._share_state
         if not state.queue.uses_shares():
             return 0
-        first, second = requester_key(state, self._first), requester_key(state, self._second)
+        first, second = self._requester(self._first), self._requester(self._second)
         if first == second:
             return 0
         return compare_share_paths(drf.share_levels(state, first), drf.share_levels(state, second))
@@ -103,6 +105,11 @@ class _Comparison:
         if not self._state.queue.turns.waiting:
             return 0
         return self._turn(self._first)[index] - self._turn(self._second)[index]
+
+    def _requester(self, queued: Queued) -> drf.Requester:
+        if queued.request_id not in self._requesters:
+            self._requesters[queued.request_id] = ranking_key(self._state, queued, self._new)
+        return self._requesters[queued.request_id]
 
     def _slot(self, queued: Queued) -> int:
         """Return a request's index in `nominal.slot_ranks`, where a new request is last."""

@@ -1,12 +1,10 @@
 """Rank queue buckets by fair share.
 
-Shares belong to *requesters*: an agent type and, under hierarchical DRF, the request's dominant kind.
+Shares belong to *requesters*: an agent type, with the request's shortages or else its dominant kind.
 Many buckets have the same requester, so each distinct requester is ranked once.
 """
 
 from __future__ import annotations
-
-from itertools import compress
 
 import numpy as np
 
@@ -14,75 +12,76 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.core.scheduler.order.shortages import index as shortages
 from raftalloc.core.state.root import State
 
 
 def requester_key(state: State, queued: Queued) -> drf.Requester:
-    """Return the fair-share key. A pending request always ranks by its primary demand."""
+    """Return the key of a request's dominant share. A pending one always ranks by its primary demand."""
     pending = state.queue.requests.get(queued.request_id)
     demand = pending.queued.demand if pending else queued.demand
     return drf.requester_key(state, queued.agent_type, demand)
 
 
+def ranking_key(state: State, queued: Queued, new: Queued | None = None) -> drf.Requester:
+    """Return the key by which a request ranks, beside a new one. That may be the request itself."""
+    if shortages.may_exist(state, new):
+        index = shortages.current(state)
+        if pending := state.queue.requests.get(queued.request_id):
+            awaited = index.of_slot(pending.slot, index.joined_by(state, new) if new else ())
+        else:
+            awaited = index.of_new(state, queued)
+        if awaited:
+            return queued.agent_type, awaited
+    return requester_key(state, queued)
+
+
 def share_ranks(state: State, slots: Column) -> Column | None:
     """Return each slot's rank by share, or None if all have the same requester."""
-    numbers = requester_numbers(state, slots)
-    distinct = np.bincount(numbers).nonzero()[0].tolist()
-    if len(distinct) <= 1:
+    requesters, indexes = distinct_requesters(state, slots)
+    if len(requesters) <= 1:
         return None
-    rank_by_number = np.zeros(distinct[-1] + 1, np.int64)
-    if drf.has_one_level(state):
-        names = state.queue.buckets.agent_type_names(distinct)
-        rank_by_number[distinct] = drf.rank_types(state, names)
-    else:
-        requesters = _decode_requesters(state, distinct)
-        by_requester = drf.rank_requesters(state, requesters)
-        rank_by_number[distinct] = [by_requester[requester] for requester in requesters]
-    return rank_by_number[numbers]
+    ranks: Column = np.array(drf.dense_ranks(state, requesters))[indexes]
+    return ranks
 
 
 def lowest_share_ranks(state: State, slots: Column) -> Column | None:
     """Return `share_ranks`, but with 1 for every rank above 0, which saves sorting the shares."""
-    numbers = requester_numbers(state, slots)
-    distinct = np.bincount(numbers).nonzero()[0].tolist()
-    if len(distinct) <= 1:
+    requesters, indexes = distinct_requesters(state, slots)
+    if len(requesters) <= 1:
         return None
-    rank_by_number = np.ones(distinct[-1] + 1, np.int64)
-    if drf.has_one_level(state):
-        keys = drf.share_keys(state, state.queue.buckets.agent_type_names(distinct))
-        for number in compress(distinct, map(min(keys).__eq__, keys)):
-            rank_by_number[number] = 0
-    else:
-        by_requester = dict(zip(_decode_requesters(state, distinct), distinct, strict=True))
-        for requester in drf.lowest_share_requesters(state, by_requester):
-            rank_by_number[by_requester[requester]] = 0
-    return rank_by_number[numbers]
+    ranks: Column = np.array(drf.exceed_lowest(state, requesters), np.int64)[indexes]
+    return ranks
 
 
-def requester_numbers(state: State, slots: Column) -> Column:
-    """Encode the requester of each slot as a number."""
-    type_numbers = state.queue.buckets.agent_type[slots]
-    if not drf.rank_depends_on_kind(state):
-        return type_numbers
-    return type_numbers * KINDS_MAX + _dominant_kinds(state, slots)
+def distinct_requesters(state: State, slots: Column) -> tuple[list[drf.Requester], Column]:
+    """Return the requesters of some buckets, and each bucket's index among them."""
+    bases, basis_numbers = _find_bases(state, slots)
+    numbers = state.queue.buckets.agent_type[slots]
+    if len(bases) > 1:
+        numbers = numbers * len(bases) + basis_numbers
+    indexes = np.bincount(numbers)
+    (distinct,) = indexes.nonzero()
+    indexes[distinct] = np.arange(len(distinct))
+    work.spend(10 + len(distinct) + len(indexes) // 500)
+    types, basis_numbers = np.divmod(distinct, len(bases))
+    names = state.queue.buckets.agent_type_names(types.tolist())
+    requesters = list(zip(names, map(bases.__getitem__, basis_numbers.tolist()), strict=True))
+    return requesters, indexes[numbers]
 
 
-def decode_requester(state: State, number: int) -> drf.Requester:
-    """Return the key that one of `requester_numbers` stands for."""
-    if not drf.rank_depends_on_kind(state):
-        return state.queue.buckets.agent_type_name(number), drf.ANY_KIND
-    return state.queue.buckets.agent_type_name(number // KINDS_MAX), number % KINDS_MAX
-
-
-def _decode_requesters(state: State, numbers: list[int]) -> list[drf.Requester]:
-    """Return `decode_requester` for each number."""
-    work.spend(5 * len(numbers))
+def _find_bases(state: State, slots: Column) -> tuple[list[drf.Basis], Column | int]:
+    """Return the possible second parts of the requesters, and each bucket's index among them."""
+    bases: list[drf.Basis] = [drf.ANY_KIND]
+    numbers: Column | int = 0
     if drf.rank_depends_on_kind(state):
-        types = state.queue.buckets.agent_type_names([number // KINDS_MAX for number in numbers])
-        return list(zip(types, [number % KINDS_MAX for number in numbers], strict=True))
-    names = map(state.queue.buckets.agent_type_name, numbers)
-    return [(name, drf.ANY_KIND) for name in names]
+        bases = [*range(len(state.kinds))]
+        numbers = _dominant_kinds(state, slots)
+    if shortages.may_exist(state) and (index := shortages.current(state)).contest.counted:
+        options = index.option_numbers(slots)
+        numbers = np.where(options, options + len(bases), numbers)
+        bases += index.options
+    return bases, numbers
 
 
 def _dominant_kinds(state: State, slots: Column) -> Column:

@@ -24,9 +24,8 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.scheduler.bucket_groups import quota_paths
 from raftalloc.core.scheduler.feasibility import Blocked
-from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.screening import ceilings, planned_quotas, providers
-from raftalloc.core.scheduler.screening.nodes import FrozenNodeScreen, NodeScreen
+from raftalloc.core.scheduler.screening.nodes import NodeScreen
 from raftalloc.core.scheduler.screening.options import Options
 from raftalloc.core.scheduler.screening.quotas import QuotaScreen
 from raftalloc.core.state.queue.buckets import (
@@ -52,6 +51,7 @@ class Candidates:
     """
 
     _looks_ahead = True
+    _node_screen = NodeScreen
 
     def __init__(self, state: State, slots: SlotMask, cursors: Collection[int]) -> None:
         """Select among `slots`. `cursors` is a view of the buckets that are past their first request."""
@@ -60,8 +60,7 @@ class Candidates:
         self._cursors = cursors
         self._screened_limits: dict[int, None] = {}
         self._plans_version = state.planned_starts.version
-        self._is_frozen = ranking.depends_on_blocked_slots(state)
-        self.mask: SlotMask = slots & woken_slots(state, everything=self._is_frozen)
+        self.mask: SlotMask = slots & self._woken_slots()
         asleep = slots
         if np.count_nonzero(self.mask):
             asleep = slots & ~self.mask
@@ -73,7 +72,7 @@ class Candidates:
     def screen_after_failure(self, demand: Demand, blocker: Blocked, keep: Collection[int]) -> None:
         """Screen the candidates against the providers or quota that may have blocked an attempt."""
         plans_version = self._state.planned_starts.version
-        if plans_version != self._plans_version and self._looks_ahead and not self._is_frozen:
+        if plans_version != self._plans_version and self._looks_ahead:
             # An earlier attempt made plans that then blocked it, and they may block the rest.
             self._plans_version = plans_version
             self._screened_limits.clear()
@@ -89,6 +88,9 @@ class Candidates:
             slots = slots[(quota_paths(self._state, slots) == limit).any(axis=0)]
         self._screen(limit, slots)
 
+    def _woken_slots(self) -> SlotMask:
+        return woken_slots(self._state)
+
     def _remaining(self, keep: Collection[int]) -> Column:
         selected = self.mask & (self._buckets.status != DRAW)
         selected[list(keep)] = False
@@ -98,7 +100,7 @@ class Candidates:
         """Let the `QUOTA_KEPT` buckets sleep on if the same plans still bind them. Return the new keys."""
         state = self._state
         buckets = self._buckets
-        if not state.freed.plans or state.freed.everything or self._is_frozen:
+        if not state.freed.plans or state.freed.everything:
             return {}
         is_kept = self.mask & (buckets.status == QUOTA_KEPT)
         if not np.count_nonzero(is_kept):
@@ -147,8 +149,6 @@ class Candidates:
 
     def _screenable(self, slots: Column) -> Column:
         """Return those of `slots` that the screens of providers and quotas may rule out."""
-        if self._is_frozen:
-            return slots[:0]
         return slots[~ceilings.have_claims(self._state, slots)]
 
     def _screen_by_nodes(self, asleep: SlotMask) -> None:
@@ -165,9 +165,8 @@ class Candidates:
         if not len(slots):
             return
         fleet = self._state.fleet
-        screen = FrozenNodeScreen if self._is_frozen else NodeScreen
         (nodes,) = (fleet.is_ready & fleet.is_node).nonzero()
-        passes = screen(self._state, slots).select_placeable(nodes)
+        passes = self._node_screen(self._state, slots).select_placeable(nodes)
         # The screen covers only the primary demand, and an alternative may be smaller.
         passes |= self._buckets.has_alternatives[slots] != 0
         self._block(slots[~passes], CAPACITY, -1)
@@ -177,11 +176,11 @@ class Candidates:
         self.mask[slots] = False
 
 
-def woken_slots(state: State, *, everything: bool) -> SlotMask:
+def woken_slots(state: State) -> SlotMask:
     """Select the buckets that something other than a freed node may have unblocked."""
     buckets = state.queue.buckets
     freed = state.freed
-    if everything or freed.everything:
+    if freed.everything:
         return buckets.all_slots()
     slots = buckets.unknown()
     for row in filterfalse(state.fleet.is_node.item, freed.rows):

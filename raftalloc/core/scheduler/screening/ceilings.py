@@ -154,20 +154,6 @@ class PlanCeilings:
         return exceeded
 
 
-class PrefixCeilings(PlanCeilings):
-    """Looser ceilings, under which a bucket that passes one plan also passes all that rank behind it."""
-
-    def exceeded_at(
-        self, starting: int, needs: Column, free: Column, kept: dict[int, list[int]]
-    ) -> Mask:
-        lines = list(kept)
-        is_bound: Mask = self._binding(lines)[lines.index(starting)]
-        return super().exceeded_at(starting, needs, free, kept) & is_bound
-
-    def _binding(self, lines: list[int]) -> Mask:
-        return np.logical_and.accumulate(self.binds[lines])
-
-
 def exceed_reservations(
     state: State, slots: Column, row: int, columns: list[int], needs: Column
 ) -> Mask:

@@ -128,28 +128,6 @@ class NodeScreen:
         return ceilings.plans_with_own_rank(state, plans[: self._plans_max])
 
 
-class FrozenNodeScreen(NodeScreen):
-    """The looser screen of release 0.4.0, for the states in which `ranking.depends_on_blocked_slots`.
-
-    The queue order then depends on which buckets pass, so its result must never change.
-    """
-
-    _ceilings = ceilings.PrefixCeilings
-    _plans_max = 8
-
-    def _has_closed_nodes(self) -> bool:
-        return False
-
-    def _exceed_reservations(self, slots: Column, row: int, needs: Column) -> Mask:
-        is_timed: Mask = self._state.queue.buckets.has_open_ended[slots] == 0
-        return super()._exceed_reservations(slots, row, needs) & is_timed
-
-    def _plans_on(self, row: int) -> list[PlannedStart]:
-        may_evict = self._state.queue.allows_victims()
-        plans = super()._plans_on(row)
-        return [plan for plan in plans if not (may_evict and plan.kind.yields_to_evictors)]
-
-
 def is_committed(state: State, row: int) -> bool:
     """Return whether a node has a plan or an upcoming reservation."""
     node_id = state.fleet.ids[row]

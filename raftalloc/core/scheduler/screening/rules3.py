@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order.rules7 import depends_on_blocked_slots
 from raftalloc.core.scheduler.screening import pruning
 from raftalloc.core.scheduler.screening.candidates import Candidates, woken_slots
 from raftalloc.core.state.queue.buckets import CAPACITY, SlotMask
@@ -46,8 +46,9 @@ class CandidatesWithoutCeilings(Candidates):
 
 def retry_candidates(state: State) -> SlotMask:
     """Select the possibly unblocked buckets, with no false negatives."""
-    woken = woken_slots(state, everything=ranking.depends_on_blocked_slots(state))
-    return woken | _unblocked_by_nodes(state)
+    if depends_on_blocked_slots(state):
+        return state.queue.buckets.all_slots()
+    return woken_slots(state) | _unblocked_by_nodes(state)
 
 
 def _unblocked_by_nodes(state: State) -> SlotMask:

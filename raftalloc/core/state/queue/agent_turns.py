@@ -15,11 +15,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
+from typing import NamedTuple
 
 import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.commands import Constraint
 
 AgentName = tuple[str, str]
 """`(agent type, agent ID)`."""
@@ -35,6 +37,22 @@ _Entry = tuple[int, int, int, int]
 """`(*turn, first request ID, agent number)`."""
 
 
+class Want(NamedTuple):
+    """A kind that an agent waits for, and the providers or GPU models that it accepts."""
+
+    kind: int
+    names: tuple[str, ...] = ()
+    constraints: tuple[Constraint, ...] = ()
+
+    @property
+    def is_selective(self) -> bool:
+        return bool(self.names or self.constraints)
+
+
+ANY_WORK = Want(-1)
+"""The want of a request for which all of its agent's allocations count."""
+
+
 @dataclass(slots=True, eq=False)
 class WaitingAgent:
     """An agent with pending requests.
@@ -43,7 +61,8 @@ class WaitingAgent:
         number: Its column in `AgentTurns.table`. It is never 0, and differs between replicas.
         served: The highest fencing token that it is known to have held, and at least `newcomer_service`.
         kinds: The number of its pending requests for each kind column.
-        amounts: Its holdings by kind column.
+        wants: The same for each want. They select the allocations that count; see `fairshare.related`.
+        amounts: The sum of those allocations, by kind column.
         slots: The buckets in which it has a line.
     """
 
@@ -52,6 +71,7 @@ class WaitingAgent:
     served: int
     turn: AgentTurn = FIRST_TURN
     kinds: dict[int, int] = field(default_factory=dict)
+    wants: dict[Want, int] = field(default_factory=dict)
     amounts: dict[int, int] = field(default_factory=dict)
     slots: dict[int, None] = field(default_factory=dict)
 

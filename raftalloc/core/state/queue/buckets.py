@@ -100,12 +100,12 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
 
 
 def has_plain_demand(queued: Queued) -> bool:
-    """Return whether the amounts and `_selector_key` alone decide where a request's members fit."""
+    """Return whether the amounts and `selector_key` alone decide where a request's members fit."""
     terms = queued.terms
     return terms.is_simple and not (terms.gang_layout or terms.card_range or queued.reservation_id)
 
 
-def _selector_key(queued: Queued) -> BucketKey:
+def selector_key(queued: Queued) -> BucketKey:
     """Return the fields, other than the agent type, that select nodes, cards and providers."""
     terms = queued.terms
     return (
@@ -174,6 +174,7 @@ class QueueBuckets:
         candidate: The request by which each bucket is ranked. It is the head, except while an
             admission pass tries a later request.
         candidate_version: Incremented by `set_candidate`.
+        changed: The slots that have opened or closed since `scheduler.order.shortages` last looked.
         per_agent: Whether agents get separate buckets; see `bucket_key`. Likewise `per_workflow`.
         quota_row: The quota that blocks each bucket of status `QUOTA` or `QUOTA_KEPT`, and otherwise -1.
         requested: The number of buckets by kind name and agent type, for their primary demands.
@@ -188,6 +189,7 @@ class QueueBuckets:
         self.by_key: dict[BucketKey, QueueBucket] = {}
         self.draws: dict[int, dict[int, None]] = {}  # The `DRAW` slots, by reservation ID.
         self.requested: dict[str, dict[str, int]] = {}
+        self.changed: dict[int, None] = {}
         self.topology_request_count = 0
         self.candidate_version = 0
         self.requeued_count = 0
@@ -224,7 +226,7 @@ class QueueBuckets:
         self.needs_fleet = np.zeros(_SLOTS_MIN, np.int64)  # `Queued.needs_fleet`.
         # The fewest members of the primary demand with which a request starts.
         self.members = np.zeros(_SLOTS_MIN, np.int64)
-        # Numbers in `_groups`, for `_selector_key` and `_spender_key`. Both are 0 for an empty key.
+        # Numbers in `_groups`, for `selector_key` and `_spender_key`. Both are 0 for an empty key.
         self.selector = np.zeros(_SLOTS_MIN, np.int64)
         self.spender = np.zeros(_SLOTS_MIN, np.int64)
         # A number in `_groups`, for the requested kinds and the form in which they are placed.
@@ -506,6 +508,7 @@ class QueueBuckets:
         bucket = QueueBucket(key, slot)
         self.by_key[key] = bucket
         self._slots[slot] = bucket
+        self.changed[slot] = None
         self.status[slot] = UNKNOWN
         self.quota_row[slot] = -1
         self.dominant[slot] = -1
@@ -536,7 +539,7 @@ class QueueBuckets:
         self.members[slot] = (queued.terms.gang_min or queued.count) if is_uniform_gang else 1
         form = has_plain_demand(queued), queued.terms.unplaced
         self.kind_set[slot] = self._number_of((*dict(queued.demand), *form))
-        self.selector[slot] = self._number_of(_selector_key(queued))
+        self.selector[slot] = self._number_of(selector_key(queued))
         self.shape[slot] = self.kind_set.item(slot) << 32 | self.selector.item(slot)
         self.spender[slot] = self._number_of(self._spender_key(queued))
 
@@ -567,6 +570,7 @@ class QueueBuckets:
         slot = bucket.slot
         del self.by_key[bucket.key]
         self._slots[slot] = None
+        self.changed[slot] = None
         self.status[slot] = EMPTY
         self.quota_row[slot] = -1
         self.candidate[slot] = _NO_CANDIDATE

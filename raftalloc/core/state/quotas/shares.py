@@ -81,10 +81,12 @@ class ShareCache:
 
     Attributes:
         by_row: Each quota's share.
-        keys: Those shares as integers of the same order; see `drf.share_keys`.
+        of_shortages: Its share of each shortage.
+        keys: By requester, shares as integers of the same order; see `drf.share_keys`.
+        keyed: The requesters in `keys`.
         key_bits: A bound on the bits of their numerators and denominators.
         groups: Rescaled usage of a quota's children, for hierarchical DRF.
-        paths: Share paths, by top-level row and then by (row, kind).
+        paths: Share paths, by top-level row and then by (row, basis).
         dominant: By demand, the kind column of which it takes the largest share.
         historical: Fair Tree usage of a subtree. The negative key `~row` holds only the usage that
             is charged to the quota itself.
@@ -107,14 +109,16 @@ class ShareCache:
         ranking_paths: The results of `hierarchy.ranking_path`.
         usage: The `hierarchy.blended_usage` of the members of groups.
         chain_positions: By the rows of a quota and its ancestors, the competing quotas among them, leaf first.
-        has_contest_changed: Whether `sole_users` has changed since the queue was last told.
+        has_contest_changed: Whether `sole_users` or a shortage has changed since the queue was last told.
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
-    keys: dict[int, int] = field(default_factory=dict)
+    of_shortages: dict[int, dict[Hashable, Share]] = field(default_factory=dict)
+    keys: dict[Hashable, int] = field(default_factory=dict)
+    keyed: dict[int, list[Hashable]] = field(default_factory=dict)
     key_bits: int = 0
     groups: dict[int, Any] = field(default_factory=dict)
-    paths: dict[int, dict[tuple[int, int], SharePath]] = field(default_factory=dict)
+    paths: dict[int, dict[tuple[int, Hashable], SharePath]] = field(default_factory=dict)
     dominant: dict[Vector, int] = field(default_factory=dict)
     historical: dict[int, Share] = field(default_factory=dict)
     counted: dict[int, Share] = field(default_factory=dict)
@@ -138,7 +142,9 @@ class ShareCache:
     def clear(self) -> None:
         """Drop everything after a change to the weights, the tree or the fleet."""
         self.by_row.clear()
+        self.of_shortages.clear()
         self.keys.clear()
+        self.keyed.clear()
         self.groups.clear()
         self.paths.clear()
         self.dominant.clear()
@@ -165,7 +171,9 @@ class ShareCache:
         self.is_contest_stale = True
         for row in chain:
             self.by_row.pop(row, None)
-            self.keys.pop(row, None)
+            self.of_shortages.pop(row, None)
+            for requester in self.keyed.pop(row, ()):
+                self.keys.pop(requester, None)
             self.usage.pop(row, None)
             self.groups.pop(row, None)
             self.paths.pop(row, None)

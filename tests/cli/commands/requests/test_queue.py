@@ -69,6 +69,12 @@ def test_list_shows_the_likely_range(fake_cluster, raftalloc):
     assert "likely 1970-01-01 00:01:00Z to 00:05:00Z" in raftalloc("queue", "list").stdout
 
 
+def test_list_shows_the_share_that_decides(fake_cluster, raftalloc):
+    row = {"share_millionths": 1, "shortage_share_of": "pg", "shortage_share_millionths": 250_000}
+    fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[row]))
+    assert "25.0% of pg" in raftalloc("queue", "list").stdout
+
+
 def test_list_shows_how_many_members_wait(fake_cluster, raftalloc):
     request = types_pb2.Allocation(id=7, resources={"cpu": 1000}, waiting_count=2)
     fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[{"request": request}]))

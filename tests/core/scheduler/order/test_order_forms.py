@@ -10,7 +10,7 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.scheduler.order import listing, pairs, ranking
+from raftalloc.core.scheduler.order import listing, pairs, ranking, rules7
 from tests.core.fairshare.support import FAIR_ORDERS, job, team
 from tests.core.support.commands import node
 from tests.core.support.harness import HOUR, MINUTE, Harness
@@ -68,12 +68,13 @@ def test_every_form_gives_the_listed_order(harness):
 
     slots = list(dict.fromkeys(requests[each].slot for each in listed))
     assert list(ranking.heads_in_order(state, buckets.occupied())) == slots
-    assert list(ranking.slots_in_order(state)) == slots
+    assert ranking.sort_slots(state, buckets.occupied(), buckets.head).tolist() == slots
+    assert list(rules7.slots_in_order(state)) == slots
     tiers = ranking.request_tiers(state, np.array(slots), buckets.head[slots])
     assert np.lexsort((buckets.head[slots], tiers)).tolist() == list(range(len(slots)))
 
     remaining = buckets.occupied()
     for taken, expected in zip(ranking.take_in_order(state, remaining), slots, strict=True):
         assert taken == expected
-        assert ranking.next_slot(state, remaining, buckets.head) == expected
+        assert rules7.next_slot(state, remaining, buckets.head) == expected
         remaining[taken] = False

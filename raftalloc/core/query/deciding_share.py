@@ -1,0 +1,47 @@
+"""Describe the share of a shortage by which a request ranks."""
+
+from __future__ import annotations
+
+from functools import cmp_to_key
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.fairshare import drf
+from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT, Shortage
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU_COLUMN
+from raftalloc.core.model.records import ShortageShare
+from raftalloc.core.scheduler.order.requesters import ranking_key
+from raftalloc.core.state.quotas.shares import compare_share_paths, to_millionths
+from raftalloc.core.state.root import State
+
+_NAMES_MAX = 3
+
+
+def shortage_share(state: State, queued: Queued) -> ShortageShare | None:
+    """Return the share of a new or pending request, or None if it ranks by its dominant share."""
+    is_new = queued.request_id not in state.queue.requests
+    agent_type, basis = ranking_key(state, queued, queued if is_new else None)
+    if isinstance(basis, int):
+        return None
+    by_path = {drf.share_levels(state, (agent_type, (each,))): each for each in basis}
+    largest = by_path[max(by_path, key=cmp_to_key(compare_share_paths))]
+    levels = drf.named_levels(state, (agent_type, (largest,)))
+    shares = tuple((name, to_millionths(share)) for name, share in levels)
+    return ShortageShare(_name(state, largest), shares)
+
+
+def _name(state: State, shortage: Shortage) -> str:
+    kind, places = shortage.units
+    kind_name = "allocations" if kind == ALLOCATION_COUNT else state.kinds.names[kind]
+    if shortage.limit_row >= 0:
+        return f"{kind_name} in {state.quotas.names[shortage.limit_row]}"
+    if places is None:
+        return kind_name
+    if kind == GPU_COLUMN:
+        cards = shortage.total // DEVICE_UNITS
+        return "1 GPU" if cards == 1 else f"{cards} GPUs"
+    rows = work.counted(np.flatnonzero(places).tolist(), 1)
+    names = sorted(state.fleet.ids[row] for row in rows)
+    return ", ".join(names) if len(names) <= _NAMES_MAX else f"{len(names)} providers"

@@ -1,0 +1,126 @@
+"""Decide which tight supplies are shortages, and by which of them a request ranks.
+
+Supplies of one kind that overlap are one shortage. Otherwise a team would lose by accepting fewer
+suppliers than its rivals. A shortage counts only if several agent types need it. Otherwise a team would
+gain by also requesting something that it alone uses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterable, Iterator
+from itertools import islice
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.fairshare.shortages import Shortage, Shortages
+from raftalloc.core.fairshare.units import Units
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU_COLUMN
+from raftalloc.core.scheduler.order.shortages.profiles import Profile
+from raftalloc.core.scheduler.order.shortages.supplies import Capacity, Headroom, Supply
+from raftalloc.core.state.root import State
+
+KnownShortages = dict[Hashable, Shortage]
+"""Shortages are reused, so that they keep their tallies and cached shares."""
+
+
+class Contest:
+    """The shortages of one queue.
+
+    Attributes:
+        sole_teams: The shortages that do not count, with the one agent type that needs each.
+        counted: The others.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        tight: Collection[Supply],
+        needed: Iterable[Supply],
+        known: KnownShortages,
+    ) -> None:
+        self._by_supply: dict[Supply, Shortages] = {}
+        self._by_kind: dict[int, dict[int, Shortage]] = {}  # Then by the bits of their places.
+        for supply in tight:
+            if isinstance(supply, Headroom):
+                self._by_supply[supply] = (_of_limit(supply, known),)
+        for kind, bits, supplies in _merge(each for each in tight if isinstance(each, Capacity)):
+            if (kind, bits) not in known:
+                known[kind, bits] = _of_capacity(state, supplies)
+            self._by_kind.setdefault(kind, {})[bits] = known[kind, bits]
+            self._by_supply.update(dict.fromkeys(supplies, (known[kind, bits],)))
+        self.sole_teams: dict[Shortage, str] = {}
+        self.counted: dict[Shortage, None] = {}
+        for supply in work.counted(needed, 3):
+            for shortage in self.overlapping([supply]):
+                self._count_teams(shortage, supply.teams)
+
+    def _count_teams(self, shortage: Shortage, teams: Iterable[str]) -> None:
+        for team in islice(teams, 2):
+            if shortage not in self.counted and self.sole_teams.setdefault(shortage, team) != team:
+                del self.sole_teams[shortage]
+                self.counted[shortage] = None
+
+    def overlapping(self, supplies: Iterable[Supply]) -> Iterator[Shortage]:
+        """Yield the shortages, counted or not, that have units in common with some supplies."""
+        for supply in supplies:
+            if supply in self._by_supply:
+                yield from self._by_supply[supply]
+            elif isinstance(supply, Capacity):
+                of_kind = self._by_kind.get(supply.kinds[0], {})
+                work.spend(len(of_kind) // 5)
+                yield from (each for bits, each in of_kind.items() if bits & supply.place_bits)
+
+    def shortages_of(
+        self, profile: Profile, tight: tuple[Supply, ...], joined: Collection[Shortage] = ()
+    ) -> Shortages:
+        """Return the shortages by which a profile ranks. Those in `joined` count too."""
+        if not tight:
+            return ()
+        # A request whose tight supplies are all its own still competes for the others.
+        for supplies in (tight, profile.supplies):
+            needed = dict.fromkeys(self.overlapping(supplies))
+            if found := [each for each in needed if each in self.counted or each in joined]:
+                # Capacity also compares a quota with those outside its limit, so it goes first.
+                return tuple([each for each in found if each.limit_row < 0] or found)
+        return ()
+
+
+def _merge(supplies: Iterable[Capacity]) -> Iterator[tuple[int, int, list[Capacity]]]:
+    """Yield the kind, the place bits and the members of each set of overlapping supplies."""
+    by_kind: dict[int, dict[int, list[Capacity]]] = {}
+    covered: dict[int, int] = {}
+    for supply in work.counted(supplies, 3):
+        (kind,) = supply.kinds
+        if not (bits := supply.place_bits):
+            continue
+        unions = by_kind.setdefault(kind, {})
+        members = [supply]
+        if bits & covered.get(kind, 0):
+            work.spend(len(unions) // 5)
+            for other_bits in [each for each in unions if each & bits]:
+                bits |= other_bits
+                members += unions.pop(other_bits)
+        unions[bits] = members
+        covered[kind] = covered.get(kind, 0) | bits
+    for kind, unions in by_kind.items():
+        for bits, members in unions.items():
+            yield kind, bits, members
+
+
+def _of_limit(supply: Headroom, known: KnownShortages) -> Shortage:
+    limit = supply.limit
+    if limit not in known:
+        known[limit] = Shortage(Units(limit.kind, None), limit.total, limit.row)
+    return known[limit]
+
+
+def _of_capacity(state: State, supplies: list[Capacity]) -> Shortage:
+    (kind,) = supplies[0].kinds
+    places = np.logical_or.reduce([supply.places for supply in work.counted(supplies, 10)])
+    if kind == GPU_COLUMN:
+        total = int(np.count_nonzero(places)) * DEVICE_UNITS
+    else:
+        total = int(state.fleet.matrix.capacity[places, kind].sum())
+    is_whole = total == state.fleet.totals[kind]
+    return Shortage(Units(kind, None if is_whole else places), total)

@@ -1,0 +1,294 @@
+"""Keep the shortages of the queue buckets current, at a cost that follows what has changed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import compress
+from typing import Final, TypeVar
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.fairshare.shortages import Shortage, Shortages
+from raftalloc.core.model.events import Queued
+from raftalloc.core.scheduler.order.shortages.contest import Contest, KnownShortages
+from raftalloc.core.scheduler.order.shortages.profiles import Profile, Profiles, select_tight
+from raftalloc.core.scheduler.order.shortages.supplies import Nodes, Supply
+from raftalloc.core.state.root import State
+
+_UNUSED_MAX: Final = 512
+"""The profiles, agent types and shortages that may outlive their requests before the index is rebuilt."""
+_Key = TypeVar("_Key")
+_Array = TypeVar("_Array", Column, Mask)
+
+
+def applies(state: State) -> bool:
+    """Return whether the queue order uses shortages. Past usage is not known by supplier."""
+    queue = state.queue
+    has_history = queue.settings.past_weight or queue.uses_fair_tree()
+    return state.rules.shortage_shares and queue.uses_shares() and not has_history
+
+
+def may_exist(state: State, new: Queued | None = None) -> bool:
+    """Return whether any pending request, or a new one, may have a shortage. That takes a rival."""
+    if not applies(state):
+        return False
+    buckets = state.queue.buckets
+    is_new_team = new is not None and not buckets.has_agent_type(new.agent_type)
+    return buckets.agent_type_count() + is_new_team > 1
+
+
+def cached(state: State) -> ShortageIndex | None:
+    """Return the index as it is, in order to report a change to it."""
+    index = state.caches.shortages
+    return index if isinstance(index, ShortageIndex) else None
+
+
+def current(state: State) -> ShortageIndex:
+    """Return the index, brought up to date. Requires `applies`."""
+    index = cached(state)
+    # A query can be abandoned at any step, and must leave no partly updated index behind.
+    state.caches.shortages = None
+    if index is None or not index.revalidate(state):
+        index = ShortageIndex(state)
+        state.caches.shares.clear()
+        state.caches.shares.has_contest_changed = True
+    index.refresh(state)
+    state.caches.shortages = index
+    return index
+
+
+def follow(state: State) -> None:
+    """Bring the index up to date, unless no rank depends on it or did before the last change."""
+    if applies(state):
+        index = cached(state)
+        if index is None or index.contest.counted or state.queue.buckets.agent_type_count() > 1:
+            current(state)
+
+
+class ShortageIndex:
+    """The profile of each bucket, and the shortages of each profile.
+
+    Attributes:
+        live: The profiles that some bucket has.
+        needed: Their supplies.
+        tight: The number of those profiles for which each possible shortage is tight.
+        nodes_matter: Whether nodes can decide which supplies are tight. Only then are they recounted.
+        options: The distinct results of `Contest.shortages_of`. The first is empty.
+    """
+
+    def __init__(self, state: State) -> None:
+        self.profiles = Profiles(state)
+        self.live: dict[Profile, None] = {}
+        self.contest = Contest(state, (), (), {})
+        self.options: list[Shortages] = [()]
+        self._option_numbers: dict[Shortages, int] = {(): 0}
+        self._known: KnownShortages = {}
+        self._buckets = state.queue.buckets
+        self._buckets.changed.update(dict.fromkeys(self._buckets.status.nonzero()[0].tolist()))
+        self._members: dict[int, tuple[Profile, str]] = {}  # With the agent type, by slot.
+        self._profile_of_slot: Column = np.zeros(0, np.int64)
+        self._option_of_profile: Column = np.zeros(1, np.int64)
+        self.needed: dict[Supply, None] = {}
+        self.tight: Counter[Supply] = Counter()
+        self._is_tight: Mask = np.zeros((0, 0), np.bool_)  # The last result of `select_tight`.
+        self._is_live: Mask = np.zeros(1, np.bool_)
+        self.nodes_matter = False
+        self._is_contest_stale = False
+        self._are_settings_stale = False
+
+    # Changes
+
+    def on_settings_changed(self) -> None:
+        """Note a change to the fleet, the pools or the quotas."""
+        self._are_settings_stale = True
+        self._known.clear()
+
+    def on_charged(self, state: State, allocation_row: int, sign: int) -> None:
+        for shortage in self._known.values():
+            shortage.charge(state, allocation_row, sign)
+
+    def on_batch_applied(self, state: State) -> None:
+        """Drop the tallies of the suppliers that the kernel has charged."""
+        matrix = state.fleet.matrix
+        self.profiles.mark_quotas(self.profiles.headrooms)
+        for shortage in self._known.values():
+            places = shortage.units.places
+            if places is not None and places[matrix.row_versions == matrix.version].any():
+                shortage.tally = None
+
+    # Results
+
+    def option_numbers(self, slots: Column) -> Column:
+        """Return the position in `options` of each bucket's shortages."""
+        return self._option_of_profile[self._profile_of_slot[slots]]
+
+    def of_slot(self, slot: int, joined: Shortages = ()) -> Shortages:
+        """Return a bucket's shortages. `joined` is the result of `joined_by` for a new request."""
+        if slot not in self._members:
+            return ()
+        profile, _ = self._members[slot]
+        if joined:
+            return self.contest.shortages_of(profile, profile.tight, joined)
+        return self.options[self._option_of_profile.item(profile.number)]
+
+    def joined_by(self, state: State, new: Queued) -> Shortages:
+        """Return the shortages that count only beside a new request, since it is the first rival."""
+        sole_teams = self.contest.sole_teams
+        if not (sole_teams and (profile := self.profiles.find(state, new))):
+            return ()
+        needed = self.contest.overlapping(profile.supplies)
+        own = new.agent_type
+        return tuple(each for each in needed if sole_teams.get(each, own) != own)
+
+    def of_new(self, state: State, new: Queued) -> Shortages:
+        """Return the shortages of a request that is not pending."""
+        if not (self.tight and (profile := self.profiles.find(state, new))):
+            return ()
+        tight = self.profiles.tight_supplies(state, profile)
+        return self.contest.shortages_of(profile, tight, self.joined_by(state, new))
+
+    def awaited_by(self, slot: int) -> Iterable[Shortage]:
+        """Return the shortages that a bucket waits for, whether or not a rival does."""
+        member = self._members.get(slot)
+        return self.contest.overlapping(member[0].tight) if member else ()
+
+    # Updating
+
+    def revalidate(self, state: State) -> bool:
+        """Follow any new settings. Return False if the index must be rebuilt instead."""
+        if self._buckets is not state.queue.buckets:
+            return False
+        size = self.profiles.size() + len(self._known) + len(self.options)
+        if size > _UNUSED_MAX + 8 * len(self._buckets.by_key):
+            return False
+        if self._are_settings_stale:
+            self._are_settings_stale = False
+            self._is_contest_stale = True
+            return self.profiles.follow_settings(state)
+        return True
+
+    def refresh(self, state: State) -> None:
+        """Follow the queue and the usage. Set `has_contest_changed` if a waiting request's rank may differ."""
+        added = self._follow_buckets(state) if self._buckets.changed else []
+        changed = self._follow_usage(state, added) if self.live else []
+        if self._is_contest_stale:
+            self._is_contest_stale = False
+            before = self.contest.counted
+            self.contest = Contest(state, self.tight, self.needed, self._known)
+            if self.contest.counted != before:
+                state.caches.shares.has_contest_changed = True
+                changed = list(self.live)
+        for profile in changed:
+            work.spend(10)
+            if self._choose_option(profile) and profile not in added:
+                state.caches.shares.has_contest_changed = True
+
+    def _follow_buckets(self, state: State) -> list[Profile]:
+        """Follow the buckets that have opened or closed. Return the profiles that have become live."""
+        buckets = self._buckets
+        self._profile_of_slot = _extended(self._profile_of_slot, len(buckets.status))
+        added = []
+        for slot in work.counted(buckets.changed, 15):
+            if member := self._members.pop(slot, None):
+                self._count_bucket(*member, -1)
+            head = state.queue.requests.get(buckets.head.item(slot))
+            profile = self.profiles.find(state, head.queued) if head else None
+            self._profile_of_slot[slot] = profile.number if profile else 0
+            if head and profile:
+                if not profile.bucket_count:
+                    added.append(profile)
+                self._members[slot] = profile, head.queued.agent_type
+                self._count_bucket(*self._members[slot], +1)
+        buckets.changed.clear()
+        return added
+
+    def _count_bucket(self, profile: Profile, agent_type: str, change: int) -> None:
+        profile.bucket_count += change
+        self._fit_arrays()
+        self._is_live[profile.number] = profile.bucket_count > 0
+        if profile.bucket_count:
+            self.live[profile] = None
+        else:
+            del self.live[profile]
+            self._set_tight(profile, ())
+        for supply in profile.all_supplies:
+            # Beyond two, the number of teams does not matter.
+            if _count(supply.teams, agent_type, change) and len(supply.teams) <= 2:
+                self._is_contest_stale |= supply.may_be_shortage
+                if supply.teams:
+                    self.needed[supply] = None
+                else:
+                    del self.needed[supply]
+
+    def _fit_arrays(self) -> None:
+        count = self.profiles.parts.shape[1]
+        self._is_live = _extended(self._is_live, count)
+        self._option_of_profile = _extended(self._option_of_profile, count)
+
+    def _follow_usage(self, state: State, added: list[Profile]) -> list[Profile]:
+        """Update the tight supplies. Return the live profiles for which they may have changed."""
+        profiles = self.profiles
+        profiles.mark_suppliers(state)
+        stale = [supply for supply in profiles.stale if supply.teams]
+        if added or not all(isinstance(supply, Nodes) for supply in stale):
+            self._fit_arrays()
+            profiles.recount(state, (each for each in stale if not isinstance(each, Nodes)))
+            fewest = np.minimum.reduce(profiles.times[profiles.parts[1:]])
+            # While each request lacks something else, other work on its nodes costs no recount.
+            self.nodes_matter = bool(np.count_nonzero(fewest[self._is_live]))
+        elif not (stale and self.nodes_matter):
+            return []
+        if self.nodes_matter:
+            profiles.recount(state, stale)
+        work.spend(20 + profiles.parts.size // 100)
+        is_tight = select_tight(profiles.times[profiles.parts])
+        changed = self._differing(is_tight, added)
+        for profile in work.counted(changed, 5):
+            selected = is_tight[:, profile.number].tolist()
+            self._set_tight(profile, tuple(compress(profile.supplies, selected)))
+        self._is_tight = is_tight
+        return changed
+
+    def _differing(self, is_tight: Mask, added: list[Profile]) -> list[Profile]:
+        """Return `added`, and the other live profiles whose column differs from the last result."""
+        lines, count = self._is_tight.shape
+        if lines != len(is_tight):
+            return list(self.live)
+        (numbers,) = np.logical_or.reduce(is_tight[:, :count] != self._is_tight).nonzero()
+        differing = map(self.profiles.by_number.__getitem__, numbers.tolist())
+        return [each for each in dict.fromkeys([*added, *differing]) if each.bucket_count]
+
+    def _set_tight(self, profile: Profile, tight: tuple[Supply, ...]) -> None:
+        for supplies, change in (tight, +1), (profile.tight, -1):
+            for supply in supplies:
+                if supply.may_be_shortage:
+                    self._is_contest_stale |= _count(self.tight, supply, change)
+        profile.tight = tight
+
+    def _choose_option(self, profile: Profile) -> bool:
+        """Record a profile's shortages, and return whether they have changed."""
+        shortages = self.contest.shortages_of(profile, profile.tight)
+        if shortages not in self._option_numbers:
+            self._option_numbers[shortages] = len(self.options)
+            self.options.append(shortages)
+        before = self._option_of_profile.item(profile.number)
+        self._option_of_profile[profile.number] = self._option_numbers[shortages]
+        return self._option_numbers[shortages] != before
+
+
+def _count(counts: Counter[_Key], key: _Key, change: int) -> bool:
+    """Change a count, and return whether its key has appeared or disappeared."""
+    counts[key] += change
+    if counts[key]:
+        return counts[key] == change
+    del counts[key]
+    return True
+
+
+def _extended(array: _Array, length: int) -> _Array:
+    if len(array) >= length:
+        return array
+    return np.append(array, np.zeros(length - len(array), array.dtype))

@@ -1,0 +1,29 @@
+"""Check the cached shortages against ones that are computed afresh."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import copy
+from dataclasses import replace
+
+from raftalloc.core import work
+from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.state.quotas.shares import ShareCache
+from raftalloc.core.state.root import State
+
+
+def check_shortages(state: State) -> Iterator[str]:
+    if not (shortages.cached(state) and shortages.may_exist(state)):
+        return
+    kept = shortages.current(state)
+    restored = copy(state)
+    restored.caches = replace(state.caches, shares=ShareCache(), shortages=None)
+    fresh = shortages.current(restored)
+    for bucket in work.counted(state.queue.buckets.by_key.values(), 20):
+        row = state.quotas.charged_row(state.queue.requests[bucket.head].queued.agent_type)
+        kept_shares, fresh_shares = (
+            sorted((each.units.kind, each.share(state, row)) for each in index.of_slot(bucket.slot))
+            for index in (kept, fresh)
+        )
+        if kept_shares != fresh_shares:
+            yield f"request {bucket.head} has stale shortages"
