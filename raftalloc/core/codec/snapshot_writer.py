@@ -207,6 +207,8 @@ def _capture_sections(
         sections["start_searches"] = _encode_now([searches.second, sorted(searches.counts.items())])
     if services := state.queue.turns.services():
         sections["agent_services"] = _encode_long_list(services)
+    if state.queue.team_services.by_team:
+        sections["team_services"] = _encode_long_list(state.queue.team_services.to_snapshot())
     if (dormant := state.dormant_searches).requests:
         sections["dormant_searches"] = _encode_long_list(list(dormant.requests.items()))
     if dormant.overruns:

@@ -19,7 +19,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare import contested, counting, drf, nominal
+from raftalloc.core.fairshare import contested, counting, drf, nominal, team_turns
 from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
 from raftalloc.core.fastpath import shortage_guard
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
@@ -86,6 +86,7 @@ class OrderBounds:
         for other, own_class in zip(others, classes, strict=True):
             if own_class == lowest:
                 rivals.setdefault(ranking_key(state, other), []).append(other)
+        has_team_turns = any(team_turns.turn_of(state, each) for each in rivals)
         has_subpriority = any(other.terms.subpriority for other in others)
         highest: list[tuple[SharePath, drf.Requester]] = []
         if self._has_monotonic_shares:
@@ -108,7 +109,9 @@ class OrderBounds:
             rival = next(share for share, requester in highest if requester != own)
             least = self._new_shares(self._min_usage_state, quota)
             order = min(compare_share_paths(share, rival) for share in least)
-            return order > 0 or (order == 0 and self._loses_ties(quota, others))
+            return order > 0 or (
+                order == 0 and not has_team_turns and self._loses_ties(quota, others)
+            )
 
         return is_behind
 
@@ -192,10 +195,14 @@ class OrderBounds:
                 shares.append((drf.share_levels(self._max_usage_state, requester), 1, number))
             else:
                 bounds[:, number] = -1, 2 * len(distinct)
-        shares.sort(key=lambda item: _SHARE_KEY(item[0]))
-        rank = 0
-        for index, (share, side, number) in enumerate(shares):
-            rank += index > 0 and compare_share_paths(shares[index - 1][0], share) < 0
+        turns = [team_turns.turn_of(state, requester) for requester in distinct]
+        keys = [(_SHARE_KEY(share), turns[number]) for share, _, number in shares]
+        rank = -1
+        previous = None
+        for index in sorted(range(len(keys)), key=keys.__getitem__):
+            rank += keys[index] != previous
+            previous = keys[index]
+            _, side, number = shares[index]
             bounds[side, number] = rank
         found: Column = bounds[:, numbers]
         return found

@@ -284,10 +284,7 @@ class VictimPolicy:
 
     @cached_property
     def _shortages(self) -> list[Shortage]:
-        pending = self._state.queue.requests.get(self._request_id)
-        if pending is None or not shortages.applies(self._state):
-            return []
-        return list(shortages.current(self._state).awaited_by(pending.slot))
+        return shortages.awaited_by(self._state, self._request_id)
 
     def _could_be_reclaimed_by(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
         """Return whether `fair` reclaim would let a requeued victim take from the request's side."""

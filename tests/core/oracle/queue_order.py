@@ -68,7 +68,7 @@ class QueueOrder:
         if agent_type not in self.quotas:
             return (Fraction(0),) * DEPTH
         kind = max(demand, key=lambda pair: Fraction(pair[1], self.total(pair[0]) or pair[1]))[0]
-        path = [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
+        path = self.ranking_path(agent_type)
         if any(node.parent == agent_type for node in self.quotas.values()):
             held = self.counted(agent_type, self.own_holdings(agent_type), direct=True)
             levels = [self.dominant_share(held, Fraction(1))]
@@ -79,11 +79,14 @@ class QueueOrder:
             levels.insert(0, self.group_share(group, levels[0], kind))
         return (*levels, *[Fraction(0)] * (DEPTH - len(levels)))
 
+    def ranking_path(self, agent_type: str) -> list[str]:
+        return [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
+
     def shares_of(self, shortage: shortages.Supply, agent_type: str) -> tuple[Fraction, ...]:
         """Return the share of a shortage at each level. A limit ranks only the quotas below it."""
         if agent_type not in self.quotas:
             return (Fraction(0),) * DEPTH
-        path = [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
+        path = self.ranking_path(agent_type)
         levels = [
             self.dominant_share(self.counted(name, self.holdings(name)), self.weight(name))
             if name in self.path(shortage.quota)
@@ -256,6 +259,8 @@ class QueueOrder:
             awaited = [] if self.queue.past_weight else shortages.shortages_of(self, pending.queued)
             paths = (self.shares_of(each, pending.queued.agent_type) for each in awaited)
             by_share = max(paths, default=by_share)
+            turns = (shortages.team_turn(self, each, pending.queued.agent_type) for each in awaited)
+            by_share += max(turns, default=())
         if (
             self.queue.order in (commands.FAIR_TREE, commands.PRIORITY_WITH_FAIR_TREE)
             and standing < 5

@@ -33,7 +33,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     TypicalDemand,
 )
 from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
-from tests.core.oracle import fair_share
+from tests.core.oracle import fair_share, shortages
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.node_load import NodeLoad, Report
 from tests.core.oracle.policies import best_provider, costs, options
@@ -179,6 +179,7 @@ class World(Limits, QueueOrder, NodeLoad):
     plans: dict[int, events.Promised] = field(default_factory=dict)
     searches: list[tuple[int, int]] = field(default_factory=list)
     waits: dict[int, CapacityAwaited] = field(default_factory=dict)
+    team_services: list[tuple[list[tuple[str, bool]], Granted]] = field(default_factory=list)
     served: dict[tuple[str, str], int] = field(default_factory=dict)
     waited: set[str] = field(default_factory=set)
     """The nodes whose allocations have waited for capacity."""
@@ -474,7 +475,11 @@ class World(Limits, QueueOrder, NodeLoad):
 
     def apply(self, event: Event) -> None:
         waited = fair_share.waiting_agents(self)
+        if isinstance(event, Granted) and event.request_id in self.waiting:
+            self.team_services.append((shortages.teams_of(self, event.agent_type), event))
         self.past.apply(event, self._apply)
+        if not self.waiting:
+            self.team_services.clear()
         fair_share.record_services(self, waited)
 
     def _apply(self, event: Event) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.core.model.events import READY, Granted, Queued
@@ -62,6 +64,24 @@ def total(world: World, shortage: Supply) -> int:
     if shortage.kind == "gpu":
         return 1000 * len(shortage.places)
     return sum(world.rows[each].capacity[shortage.kind] for each in shortage.places)
+
+
+def teams_of(world: World, agent_type: str) -> list[tuple[str, bool]]:
+    if agent_type not in world.quotas:
+        return []
+    teams = [(name, False) for name in reversed(world.ranking_path(agent_type))]
+    return [*teams, (agent_type, True)] if world.members(agent_type) else teams
+
+
+def team_turn(world: World, shortage: Supply, agent_type: str) -> tuple[int, ...]:
+    """Return the token of the last grant of a shortage from the queue, at each level that had one."""
+    last_tokens = {
+        team: grant.token
+        for teams, grant in world.team_services
+        if _amount_in(world, shortage, replace(grant, devices=grant.devices[:1]))
+        for team in teams
+    }
+    return tuple(takewhile(bool, map(last_tokens.get, teams_of(world, agent_type))))
 
 
 def is_related(world: World, grant: Granted, queued: Queued) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftalloc.core.fairshare import agents, counting, drf, nominal
+from raftalloc.core.fairshare import agents, counting, drf, nominal, team_turns
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import victims
 from raftalloc.core.scheduler.order.classes import priority_class, slot_classes
@@ -99,7 +99,11 @@ class _Comparison:
         first, second = self._requester(self._first), self._requester(self._second)
         if first == second:
             return 0
-        return compare_share_paths(drf.share_levels(state, first), drf.share_levels(state, second))
+        first_path, second_path = drf.share_levels(state, first), drf.share_levels(state, second)
+        if order := compare_share_paths(first_path, second_path):
+            return order
+        first_turn, second_turn = (team_turns.turn_of(state, each) for each in (first, second))
+        return (first_turn > second_turn) - (first_turn < second_turn)
 
     def turn_part(self, index: int) -> int:
         if not self._state.queue.turns.waiting:

@@ -10,7 +10,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fairshare import drf
+from raftalloc.core.fairshare import drf, team_turns
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order.shortages import index as shortages
 from raftalloc.core.state.root import State
@@ -37,21 +37,36 @@ def ranking_key(state: State, queued: Queued, new: Queued | None = None) -> drf.
 
 
 def share_ranks(state: State, slots: Column) -> Column | None:
-    """Return each slot's rank by share, or None if all have the same requester."""
+    """Return each slot's rank by share and team turn, or None if all have the same requester."""
     requesters, indexes = distinct_requesters(state, slots)
     if len(requesters) <= 1:
         return None
-    ranks: Column = np.array(drf.dense_ranks(state, requesters))[indexes]
-    return ranks
+    ranks = drf.dense_ranks(state, requesters)
+    if _may_have_turns(state):
+        turns = [team_turns.turn_of(state, requester) for requester in requesters]
+        keys = list(zip(ranks, turns, strict=True))
+        rank_by_key = {key: rank for rank, key in enumerate(sorted(keys))}
+        ranks = list(map(rank_by_key.__getitem__, keys))
+    by_slot: Column = np.array(ranks)[indexes]
+    return by_slot
 
 
 def lowest_share_ranks(state: State, slots: Column) -> Column | None:
-    """Return `share_ranks`, but with 1 for every rank above 0, which saves sorting the shares."""
+    """Return `share_ranks`, but with 0 for the lowest and 1 for the rest, which saves sorting the shares."""
     requesters, indexes = distinct_requesters(state, slots)
     if len(requesters) <= 1:
         return None
-    ranks: Column = np.array(drf.exceed_lowest(state, requesters), np.int64)[indexes]
-    return ranks
+    ranks = np.array(drf.exceed_lowest(state, requesters), np.int64)
+    if _may_have_turns(state) and len(tied := np.flatnonzero(ranks == 0)) > 1:
+        turns = [team_turns.turn_of(state, requesters[each]) for each in tied.tolist()]
+        ranks[tied] = list(map(min(turns).__ne__, turns))
+    by_slot: Column = ranks[indexes]
+    return by_slot
+
+
+def _may_have_turns(state: State) -> bool:
+    index = shortages.cached(state)
+    return bool(index and index.contest.counted)
 
 
 def distinct_requesters(state: State, slots: Column) -> tuple[list[drf.Requester], Column]:

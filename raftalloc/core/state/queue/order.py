@@ -75,7 +75,7 @@ def by_nominal(requests: Requests[_Ranks]) -> _Ranks | None:
 
 
 def by_share(requests: Requests[_Ranks]) -> _Ranks | None:
-    """Serve the quota with the lowest weighted share first (`fairshare.drf`)."""
+    """Serve the quota with the lowest weighted share first (`fairshare.drf`), and equals by `team_turns`."""
     return requests.share_ranks()
 
 

@@ -38,6 +38,7 @@ from raftalloc.core.state.queue.buckets import QueueBucket, QueueBuckets
 from raftalloc.core.state.queue.columns import QueueColumns
 from raftalloc.core.state.queue.overdue_use import OverdueUse
 from raftalloc.core.state.queue.search_budget import SearchBudget
+from raftalloc.core.state.queue.team_services import TeamServices
 
 PENDING_MAX = 1 << 20
 SplitDemand = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
@@ -118,6 +119,7 @@ class Queue:
         self.buckets = QueueBuckets()
         self.columns = QueueColumns()
         self.turns = AgentTurns()
+        self.team_services = TeamServices()
         # Derived: incremented by every change to the order, except for shares and settings.
         self.version = 0
         self.settings = QueueSet()

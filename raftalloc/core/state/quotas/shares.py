@@ -83,6 +83,7 @@ class ShareCache:
         by_row: Each quota's share.
         of_shortages: Its share of each shortage.
         keys: By requester, shares as integers of the same order; see `drf.share_keys`.
+        team_turns: By requester, the results of `team_turns.turn_of`.
         keyed: The requesters in `keys`.
         key_bits: A bound on the bits of their numerators and denominators.
         groups: Rescaled usage of a quota's children, for hierarchical DRF.
@@ -116,6 +117,7 @@ class ShareCache:
     of_shortages: dict[int, dict[Hashable, Share]] = field(default_factory=dict)
     keys: dict[Hashable, int] = field(default_factory=dict)
     keyed: dict[int, list[Hashable]] = field(default_factory=dict)
+    team_turns: dict[Hashable, tuple[int, ...]] = field(default_factory=dict)
     key_bits: int = 0
     groups: dict[int, Any] = field(default_factory=dict)
     paths: dict[int, dict[tuple[int, Hashable], SharePath]] = field(default_factory=dict)
@@ -145,6 +147,7 @@ class ShareCache:
         self.of_shortages.clear()
         self.keys.clear()
         self.keyed.clear()
+        self.team_turns.clear()
         self.groups.clear()
         self.paths.clear()
         self.dominant.clear()

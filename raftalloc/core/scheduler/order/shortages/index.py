@@ -68,6 +68,12 @@ def follow(state: State) -> None:
             current(state)
 
 
+def awaited_by(state: State, request_id: int) -> list[Shortage]:
+    """Return the shortages that a pending request waits for, whether or not a rival does."""
+    pending = state.queue.requests.get(request_id)
+    return list(current(state).tight_of_slot(pending.slot)) if pending and applies(state) else []
+
+
 class ShortageIndex:
     """The profile of each bucket, and the shortages of each profile.
 
@@ -150,8 +156,7 @@ class ShortageIndex:
         tight = self.profiles.tight_supplies(state, profile)
         return self.contest.shortages_of(profile, tight, self.joined_by(state, new))
 
-    def awaited_by(self, slot: int) -> Iterable[Shortage]:
-        """Return the shortages that a bucket waits for, whether or not a rival does."""
+    def tight_of_slot(self, slot: int) -> Iterable[Shortage]:
         member = self._members.get(slot)
         return self.contest.overlapping(member[0].tight) if member else ()
 
