@@ -84,7 +84,7 @@ def _is_as_configured(provider: Provider, limit: Limit) -> bool:
         if (
             bucket.rate != rate.amount * MILLI
             or bucket.burst != rate.burst
-            or rate.dimension == SLOTS
+            or (rate.dimension == SLOTS and not bucket.is_full)
         ):
             return False
     return True

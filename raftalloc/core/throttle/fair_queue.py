@@ -244,6 +244,8 @@ class FairQueue:
 
     def _share(self, need: Vector, want: Vector) -> Vector:
         """Return the size of an earmark: a share of `ROUND_MS` of refill, between `need` and `want`."""
+        if want == need:
+            return need
         caps = []
         for supply in self._supplies:
             bucket = supply.bucket

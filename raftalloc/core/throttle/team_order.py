@@ -131,6 +131,8 @@ def _lacks_slots(tree: TeamTree, limit: Limit) -> bool:
     """
     if not limit.spec.concurrency:
         return False
+    if len(limit.buckets) == 1:
+        return True
     free = [(each.dimension, each.tokens - limit.held_in(each)) for each in limit.buckets]
     slots = dict(free)[SLOTS]
     return all(
@@ -182,7 +184,8 @@ class TeamPosition:
         for count, record in enumerate(self._waiters_ahead(position), 1):
             for dimension, amount in record.claim:
                 earmarked[dimension] = earmarked.get(dimension, 0) + amount
-            is_far = count + position > FRONT_MIN
+            # No one knows when a slot will be free, so that wait needs no precision.
+            is_far = self._order.by_slots or count + position > FRONT_MIN
             if count == FRONT_MAX or (is_far and self._must_wait(earmarked, need)):
                 return self._extrapolate(earmarked, position)
         return earmarked

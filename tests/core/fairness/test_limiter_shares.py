@@ -27,7 +27,7 @@ DIFFERENCES = {
     "departments_own_agents": [Team("d", 4, agents=12), CHILDREN[0], B],
     "unused_share": [replace(A, agents=12), B, Team("c", 4, workers=1, period_s=1)],
 }
-QUICK = ("weight_against_agents", "call_length", "child_quotas")
+QUICK = ("priority", "weight_against_agents", "call_length", "child_quotas")
 UNITS = ("requests", "concurrency")
 LIMITS = [("requests", "10/s"), ("concurrency", 10)]
 
@@ -81,7 +81,7 @@ def assert_holds(contest, unit, **expected):
 @pytest.mark.parametrize("unit", UNITS)
 @pytest.mark.parametrize(
     "difference",
-    [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in DIFFERENCES],
+    [pytest.param(name, marks=() if name in QUICK else pytest.mark.heavy) for name in DIFFERENCES],
 )
 def test_shares_are_weighted_max_min_fair(unit, difference):
     assert_fair(unit, 10, DIFFERENCES[difference])
@@ -104,7 +104,7 @@ def test_long_calls_gain_nothing_of_few_slots(slots):
     assert_fair("concurrency", slots, [replace(A, call_s=5, agents=12), B], seconds=60)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("calls", [{"tokens": 400}, {"tokens": 100, "estimate": 1_000}])
 def test_tokens_are_shared_by_actual_use(calls):
     teams = [replace(A, agents=12, **calls), replace(B, tokens=100)]

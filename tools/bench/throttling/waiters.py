@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -23,24 +24,33 @@ def measure(context: Context) -> None:
     reason = "this is a quick run" if context.quick else releases.unavailable_reason(release)
     if reason:
         context.log(f"the release was not measured: {reason}")
+    sources = [releases.ROOT] if reason else [releases.ROOT, releases.shared_source(release)]
     team_counts = TEAMS[1:2] if context.quick else TEAMS
     waiters = 50 if context.quick else WAITERS
     for _, dimension, teams in product(
         range(context.runs), ("requests", "concurrency"), team_counts
     ):
         case = f"{dimension}_{teams}_teams"
-        seconds = _cpu_per_grant(releases.ROOT, dimension, teams, waiters)
+        seconds, *released = _cpu_per_grant(sources, dimension, teams, waiters)
         context.figures.add(NAME, f"{case}_cpu", seconds * 1e6, "us/grant")
-        if not reason:
-            released = _cpu_per_grant(releases.shared_source(release), dimension, teams, waiters)
+        if released:
             context.figures.add(
-                NAME, f"{case}_over_release", seconds / released, "x (target: 1.05)"
+                NAME, f"{case}_over_release", seconds / released[0], "x (target: 1.05)"
             )
 
 
-def _cpu_per_grant(source: Path, dimension: str, teams: int, waiters: int) -> float:
-    command = [sys.executable, str(_PROGRAM), dimension, *map(str, (teams, waiters, 2 * waiters))]
-    return float(subprocess.check_output(command, env={**os.environ, "PYTHONPATH": str(source)}))
+def _cpu_per_grant(sources: list[Path], dimension: str, teams: int, waiters: int) -> list[float]:
+    """Run the sources side by side on one core, because the machine's speed drifts."""
+    command = [sys.executable, str(_PROGRAM), dimension, *map(str, (teams, waiters, waiters))]
+    with ExitStack() as stack:
+        children = []
+        for source in sources:
+            environment = {**os.environ, "PYTHONPATH": str(source)}
+            child = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
+            children.append(stack.enter_context(child))
+            if hasattr(os, "sched_setaffinity"):
+                os.sched_setaffinity(child.pid, [max(os.sched_getaffinity(0))])
+        return [float(child.communicate()[0]) for child in children]
 
 
 BENCH: Final = Bench(
