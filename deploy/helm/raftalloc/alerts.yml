@@ -254,6 +254,18 @@ groups:
           summary: A {{ $labels.priority }} request has been waiting for {{ $value | humanizeDuration }}.
           runbook: docs/guides/runbook.md#raftallocrequestsstarving
 
+      - alert: RaftallocProviderWaitsLong
+        expr: |
+          max by (job, provider, kind) (
+            raftalloc_provider_oldest_wait_seconds > 600
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A request for {{ $labels.kind }} on {{ $labels.provider }} has been waiting for {{ $value | humanizeDuration }}.
+          runbook: docs/guides/runbook.md#raftallocproviderwaitslong
+
       - alert: RaftallocReservationAtRisk
         expr: |
           max by (job) (

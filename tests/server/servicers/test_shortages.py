@@ -11,6 +11,7 @@ from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, provider, reserve
 from tests.core.support.harness import Harness
 from tests.server.auth.support import run, two_tenants
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 HOUR_MS = 3_600_000
 FLEET = (
@@ -119,7 +120,7 @@ def test_tenant_sees_only_its_own_holders_and_waiters():
         await connect(risk, "risk", "redis", 1)
         queue = await risk.queue.get_queue(queue_pb2.GetQueueRequest(with_shortages=True))
         answer = await risk.allocator.explain(
-            allocator_pb2.ExplainRequest(request_id=queued.request_id)
+            allocator_pb2.ExplainRequest(request_id=queued.request_id), timeout=WAIT_TIMEOUT_S
         )
         (line,) = answer.shortages
         assert "trading" not in f"{queue}{answer}"

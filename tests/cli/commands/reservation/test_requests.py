@@ -6,6 +6,7 @@ from raftalloc.api.v1 import (
     reservations_pb2,
     usage_pb2,
 )
+from raftalloc.cli.commands.reservation.tables import print_reservation
 from raftalloc.cli.output import Exit
 
 
@@ -45,3 +46,9 @@ def test_reservations_are_listed_and_cancelled(fake_cluster, raftalloc):
     assert "BOOKED" in raftalloc("reservation", "list").stdout
     assert raftalloc("reservation", "cancel", "3").exit_code == Exit.OK
     assert fake_cluster.only_request("Cancel").id == 3
+
+
+def test_reservation_names_its_providers(capsys):
+    suppliers = {"cpu": "box", "db_connections": "elasticsearch"}
+    print_reservation(reservations_pb2.Reservation(id=7, node_id="box", suppliers=suppliers))
+    assert "db_connections from elasticsearch" in capsys.readouterr().out
