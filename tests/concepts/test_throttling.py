@@ -4,7 +4,8 @@ import pytest
 
 from raftalloc.core.model.throttling.throttle import LimitSpec
 from raftalloc.core.throttle import fallback
-from tests.core.fairness.limiters import Contest, Team
+from tests.core.fairness.limiters import Contest
+from tests.core.fairness.teams import Team
 from tests.core.support.commands import quota
 from tests.core.support.harness import MINUTE, SECOND
 from tests.core.throttle.harness import ThrottleHarness, caller, rate

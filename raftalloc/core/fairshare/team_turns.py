@@ -2,6 +2,7 @@
 
 Holdings cannot divide a single slot, since all are equal whenever it is free. The team that got some of
 the shortage least recently then goes first, however many agents and requests the others have.
+A team within its nominal quota has a share of 0, and needs no turn.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from raftalloc.core.state.queue.team_services import Source, Team
 from raftalloc.core.state.root import State
 
 TeamTurn = tuple[int, ...]
-"""The last service at each level of the tree, down to the first that has had none. The lowest goes first."""
+"""The last service at each level of the tree, down to the first 0, which stands for none. The lowest goes first."""
+UNSERVED: TeamTurn = (0,)
+_WITHIN_NOMINAL = -1
 
 
 def record_service(state: State, grant: Granted) -> None:
@@ -37,11 +40,12 @@ def forget_services(state: State) -> None:
 
 
 def turn_of(state: State, requester: Requester) -> TeamTurn:
-    """Return a requester's turn. Without a shortage, it has the first."""
+    """Return a requester's turn. Without a shortage, it ties with a team that has had none."""
     agent_type, basis = requester
     if isinstance(basis, int):
-        return ()
-    known = state.caches.shares.team_turns
+        return UNSERVED
+    # Beside nominal quotas, a turn also depends on usage.
+    known = {} if state.quotas.lending.active else state.caches.shares.team_turns
     if requester not in known:
         work.spend(10)
         teams = _teams(state, agent_type)
@@ -58,13 +62,30 @@ def _teams(state: State, agent_type: str) -> list[Team]:
 
 def _last_services(state: State, teams: list[Team], shortage: Shortage) -> Iterator[int]:
     for team in teams:
-        tokens = state.queue.team_services.by_team.get(team, {})
-        for source in reversed(tokens):
-            if _is_part_of(state, source, shortage):
-                yield tokens[source]
-                break
+        if _has_unused_nominal(state, team, shortage.units.kind):
+            yield _WITHIN_NOMINAL
+        elif token := _last_service(state, team, shortage):
+            yield token
         else:
-            return
+            break
+    yield 0
+
+
+def _has_unused_nominal(state: State, team: Team, kind: int) -> bool:
+    name, is_direct = team
+    lending = state.quotas.lending
+    if is_direct or kind == ALLOCATION_COUNT or not lending.active:
+        return False
+    row = state.quotas.row(name)
+    return bool(lending.load[row, kind] < lending.quota[row, kind])
+
+
+def _last_service(state: State, team: Team, shortage: Shortage) -> int:
+    tokens = state.queue.team_services.by_team.get(team, {})
+    for source in reversed(tokens):
+        if _is_part_of(state, source, shortage):
+            return tokens[source]
+    return 0
 
 
 def _is_part_of(state: State, source: Source, shortage: Shortage) -> bool:

@@ -86,7 +86,9 @@ class OrderBounds:
         for other, own_class in zip(others, classes, strict=True):
             if own_class == lowest:
                 rivals.setdefault(ranking_key(state, other), []).append(other)
-        has_team_turns = any(team_turns.turn_of(state, each) for each in rivals)
+        has_team_turns = any(
+            team_turns.turn_of(state, each) > team_turns.UNSERVED for each in rivals
+        )
         has_subpriority = any(other.terms.subpriority for other in others)
         highest: list[tuple[SharePath, drf.Requester]] = []
         if self._has_monotonic_shares:

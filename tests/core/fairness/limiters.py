@@ -1,42 +1,12 @@
 """Measure what teams hold of a rate or a concurrency limit, with real limiters on a virtual clock."""
 
 import math
-from dataclasses import dataclass
 from random import Random  # noqa: TID251 - seeded
 
-from raftalloc import Priority
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import WEIGHT_ONE, SetQuota
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.commands import allocate, node
-
-
-@dataclass(frozen=True)
-class Team:
-    """Workers that each make one call after another. A department can have none.
-
-    Attributes:
-        weight: None for an agent type without a quota.
-        agents: The number of agent IDs among which the workers are divided.
-        workflows: The number of workflow IDs of each agent. Each pair has a limiter.
-        call_s: The mean length of a call.
-        estimate: The tokens that a call is admitted with, if not the `tokens` that it uses.
-        period_s: The shortest time between the starts of one worker's calls.
-        other_cores: Unrelated work.
-    """
-
-    name: str
-    weight: float | None = 1
-    parent: str = ""
-    priority: Priority = Priority.MEDIUM
-    workers: int = 12
-    agents: int = 1
-    workflows: int = 1
-    call_s: float = 0.5
-    tokens: int = 0
-    estimate: int = 0
-    period_s: float = 0
-    other_cores: int = 0
 
 
 class Contest:

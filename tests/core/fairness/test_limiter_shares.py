@@ -1,71 +1,15 @@
-"""Teams share rate and concurrency limits by weighted max-min fairness."""
+"""Rate and concurrency limits stay fair at other sizes than in `test_shares`, and through changes."""
 
 from dataclasses import replace
 
 import pytest
 
-from raftalloc import Priority
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.commands import DeleteQuota, SwitchRules
-from tests.core.fairness.limiters import Contest, Team, measure_shares
+from tests.core.fairness.limiters import Contest, measure_shares
+from tests.core.fairness.teams import DEPARTMENT, DIFFERENCES, A, B, Team, fair_shares
 
-A, B = Team("a"), Team("b")
-DEPARTMENT = Team("d", workers=0)
-CHILDREN = [Team(name, parent="d") for name in "xyz"]
-DIFFERENCES = {
-    "priority": [replace(A, priority=Priority.HIGH, workers=30), replace(B, weight=4, agents=12)],
-    "weight": [replace(A, weight=4, workers=24), B],
-    "weight_against_agents": [replace(A, weight=4, workers=24), replace(B, agents=12)],
-    "agents": [replace(A, agents=12), B],
-    "backlog": [replace(A, agents=100, workers=100), replace(B, agents=12)],
-    "workflows": [replace(A, workflows=12), B],
-    "no_quota": [replace(A, weight=None, agents=12), B, Team("c", None), Team("e", 2)],
-    "call_length": [replace(A, call_s=5, workers=60), B],
-    "unrelated_work": [replace(A, other_cores=90, agents=3), B],
-    "child_quotas": [DEPARTMENT, *CHILDREN, B],
-    "nested_weights": [replace(DEPARTMENT, weight=4), Team("x", 3, "d"), CHILDREN[1], B],
-    "departments_own_agents": [Team("d", 4, agents=12), CHILDREN[0], B],
-    "unused_share": [replace(A, agents=12), B, Team("c", 4, workers=1, period_s=1)],
-}
-QUICK = ("priority", "weight_against_agents", "call_length", "child_quotas")
-UNITS = ("requests", "concurrency")
 LIMITS = [("requests", "10/s"), ("concurrency", 10)]
-
-
-def water_fill(capacity, claims):
-    """Divide a capacity among {name: (weight, demand)} by progressive filling."""
-    shares = {}
-    weights = sum(weight for weight, _ in claims.values())
-    for name, (weight, demand) in sorted(claims.items(), key=lambda each: each[1][1] / each[1][0]):
-        shares[name] = min(demand, capacity * weight / weights)
-        capacity -= shares[name]
-        weights -= weight
-    return shares
-
-
-def fair_shares(unit, capacity, teams):
-    """Fill by priority, then by department, and then within each department."""
-
-    def demand(team):
-        size = {"requests": 1, "tokens": team.tokens, "concurrency": team.call_s}[unit]
-        return team.workers * size / max(team.call_s, team.period_s) / capacity
-
-    def members(top):
-        children = {
-            each.name: (each.weight, demand(each)) for each in teams if each.parent == top.name
-        }
-        return {top.name: (1, demand(top)), **children}
-
-    shares = {}
-    for priority in sorted({team.priority for team in teams}, reverse=True):
-        tops = [team for team in teams if team.priority == priority and not team.parent]
-        claims = {
-            top.name: (top.weight or 1, sum(d for _, d in members(top).values())) for top in tops
-        }
-        totals = water_fill(1 - sum(shares.values()), claims)
-        for top in tops:
-            shares |= water_fill(totals[top.name], members(top))
-    return shares
 
 
 def assert_fair(unit, capacity, teams, **options):
@@ -76,15 +20,6 @@ def assert_fair(unit, capacity, teams, **options):
 def assert_holds(contest, unit, **expected):
     held = contest.held(unit, 8)
     assert {name: held[name] for name in expected} == pytest.approx(expected, abs=0.5)
-
-
-@pytest.mark.parametrize("unit", UNITS)
-@pytest.mark.parametrize(
-    "difference",
-    [pytest.param(name, marks=() if name in QUICK else pytest.mark.heavy) for name in DIFFERENCES],
-)
-def test_shares_are_weighted_max_min_fair(unit, difference):
-    assert_fair(unit, 10, DIFFERENCES[difference])
 
 
 @pytest.mark.heavy

@@ -260,7 +260,7 @@ class QueueOrder:
             paths = (self.shares_of(each, pending.queued.agent_type) for each in awaited)
             by_share = max(paths, default=by_share)
             turns = (shortages.team_turn(self, each, pending.queued.agent_type) for each in awaited)
-            by_share += max(turns, default=())
+            by_share += max(turns, default=(0,))
         if (
             self.queue.order in (commands.FAIR_TREE, commands.PRIORITY_WITH_FAIR_TREE)
             and standing < 5

@@ -81,7 +81,11 @@ def team_turn(world: World, shortage: Supply, agent_type: str) -> tuple[int, ...
         if _amount_in(world, shortage, replace(grant, devices=grant.devices[:1]))
         for team in teams
     }
-    return tuple(takewhile(bool, map(last_tokens.get, teams_of(world, agent_type))))
+    forest, names = forest_of(world, shortage.kind)
+    for row, name in enumerate(names):
+        if forest.usage(row) < forest.quota(row):  # A team within its nominal goes first.
+            last_tokens[name, False] = -1
+    return (*takewhile(bool, map(last_tokens.get, teams_of(world, agent_type))), 0)
 
 
 def is_related(world: World, grant: Granted, queued: Queued) -> bool:
