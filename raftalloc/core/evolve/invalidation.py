@@ -274,7 +274,7 @@ def on_quota_charged(state: State, quota: int, sign: int) -> None:
     chain = list(state.quotas.chain(quota))
     state.caches.shares.invalidate(chain)
     if index := shortages.cached(state):
-        index.profiles.mark_quotas(chain)
+        index.on_quotas_charged(chain)
     if sign < 0:
         _wake_quota(state, quota)
 

@@ -72,7 +72,7 @@ def check(state: State, run: Run) -> ShortageGuard:
     supplies = [each for each in needed if taken.affects(each) or freed.affects(each)]
     if any(supply in index.tight for supply in supplies):
         return ShortageGuard(holds=False)
-    if not index.nodes_matter and all(isinstance(supply, Nodes) for supply in supplies):
+    if not index.times_max and all(isinstance(supply, Nodes) for supply in supplies):
         return ShortageGuard(holds=True)
     profiles = index.profiles
     profiles.recount(state, index.needed)

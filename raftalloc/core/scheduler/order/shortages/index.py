@@ -20,6 +20,7 @@ from raftalloc.core.state.root import State
 
 _UNUSED_MAX: Final = 512
 """The profiles, agent types and shortages that may outlive their requests before the index is rebuilt."""
+_OUTDATED: Final = -1
 _Key = TypeVar("_Key")
 _Array = TypeVar("_Array", Column, Mask)
 
@@ -35,6 +36,9 @@ def may_exist(state: State, new: Queued | None = None) -> bool:
     """Return whether any pending request, or a new one, may have a shortage. That takes a rival."""
     if not applies(state):
         return False
+    index = cached(state)
+    if index and index.contest.counted:
+        return True
     buckets = state.queue.buckets
     is_new_team = new is not None and not buckets.has_agent_type(new.agent_type)
     return buckets.agent_type_count() + is_new_team > 1
@@ -49,6 +53,8 @@ def cached(state: State) -> ShortageIndex | None:
 def current(state: State) -> ShortageIndex:
     """Return the index, brought up to date. Requires `applies`."""
     index = cached(state)
+    if index and index.is_current(state):
+        return index
     # A query can be abandoned at any step, and must leave no partly updated index behind.
     state.caches.shortages = None
     if index is None or not index.revalidate(state):
@@ -62,10 +68,8 @@ def current(state: State) -> ShortageIndex:
 
 def follow(state: State) -> None:
     """Bring the index up to date, unless no rank depends on it or did before the last change."""
-    if applies(state):
-        index = cached(state)
-        if index is None or index.contest.counted or state.queue.buckets.agent_type_count() > 1:
-            current(state)
+    if may_exist(state) or (applies(state) and not cached(state)):
+        current(state)
 
 
 def awaited_by(state: State, request_id: int) -> list[Shortage]:
@@ -81,7 +85,8 @@ class ShortageIndex:
         live: The profiles that some bucket has.
         needed: Their supplies.
         tight: The number of those profiles for which each possible shortage is tight.
-        nodes_matter: Whether nodes can decide which supplies are tight. Only then are they recounted.
+        times_max: A bound on how often any of them fits without regard to nodes. Nodes that have more
+            room than that decide nothing, and are not recounted.
         options: The distinct results of `Contest.shortages_of`. The first is empty.
     """
 
@@ -101,7 +106,8 @@ class ShortageIndex:
         self.tight: Counter[Supply] = Counter()
         self._is_tight: Mask = np.zeros((0, 0), np.bool_)  # The last result of `select_tight`.
         self._is_live: Mask = np.zeros(1, np.bool_)
-        self.nodes_matter = False
+        self.times_max = 0
+        self._matrix_version = _OUTDATED
         self._is_contest_stale = False
         self._are_settings_stale = False
 
@@ -111,6 +117,11 @@ class ShortageIndex:
         """Note a change to the fleet, the pools or the quotas."""
         self._are_settings_stale = True
         self._known.clear()
+        self._matrix_version = _OUTDATED
+
+    def on_quotas_charged(self, rows: Iterable[int]) -> None:
+        self.profiles.mark_quotas(rows)
+        self._matrix_version = _OUTDATED
 
     def on_charged(self, state: State, allocation_row: int, sign: int) -> None:
         for shortage in self._known.values():
@@ -143,7 +154,7 @@ class ShortageIndex:
     def joined_by(self, state: State, new: Queued) -> Shortages:
         """Return the shortages that count only beside a new request, since it is the first rival."""
         sole_teams = self.contest.sole_teams
-        if not (sole_teams and (profile := self.profiles.find(state, new))):
+        if not (sole_teams and (profile := self._profile_of_new(state, new))):
             return ()
         needed = self.contest.overlapping(profile.supplies)
         own = new.agent_type
@@ -151,16 +162,28 @@ class ShortageIndex:
 
     def of_new(self, state: State, new: Queued) -> Shortages:
         """Return the shortages of a request that is not pending."""
-        if not (self.tight and (profile := self.profiles.find(state, new))):
+        if not (self.tight and (profile := self._profile_of_new(state, new))):
             return ()
         tight = self.profiles.tight_supplies(state, profile)
         return self.contest.shortages_of(profile, tight, self.joined_by(state, new))
+
+    def _profile_of_new(self, state: State, new: Queued) -> Profile | None:
+        size = self.profiles.size()
+        profile = self.profiles.find(state, new)
+        if self.profiles.size() > size:
+            self._matrix_version = _OUTDATED  # Rejected requests must not grow the index for ever.
+        return profile
 
     def tight_of_slot(self, slot: int) -> Iterable[Shortage]:
         member = self._members.get(slot)
         return self.contest.overlapping(member[0].tight) if member else ()
 
     # Updating
+
+    def is_current(self, state: State) -> bool:
+        buckets = state.queue.buckets
+        is_same_queue = buckets is self._buckets and not buckets.changed
+        return is_same_queue and state.fleet.matrix.version == self._matrix_version
 
     def revalidate(self, state: State) -> bool:
         """Follow any new settings. Return False if the index must be rebuilt instead."""
@@ -177,6 +200,7 @@ class ShortageIndex:
 
     def refresh(self, state: State) -> None:
         """Follow the queue and the usage. Set `has_contest_changed` if a waiting request's rank may differ."""
+        self._matrix_version = state.fleet.matrix.version
         added = self._follow_buckets(state) if self._buckets.changed else []
         changed = self._follow_usage(state, added) if self.live else []
         if self._is_contest_stale:
@@ -238,16 +262,18 @@ class ShortageIndex:
         profiles = self.profiles
         profiles.mark_suppliers(state)
         stale = [supply for supply in profiles.stale if supply.teams]
-        if added or not all(isinstance(supply, Nodes) for supply in stale):
+        others = [supply for supply in stale if not isinstance(supply, Nodes)]
+        if added or others:
             self._fit_arrays()
-            profiles.recount(state, (each for each in stale if not isinstance(each, Nodes)))
+            profiles.recount(state, others)
             fewest = np.minimum.reduce(profiles.times[profiles.parts[1:]])
-            # While each request lacks something else, other work on its nodes costs no recount.
-            self.nodes_matter = bool(np.count_nonzero(fewest[self._is_live]))
-        elif not (stale and self.nodes_matter):
+            self.times_max = int(np.maximum.reduce(fewest * self._is_live))
+        nodes = [
+            each for each in stale if isinstance(each, Nodes) and not each.is_ample(self.times_max)
+        ]
+        if not (added or others or nodes):
             return []
-        if self.nodes_matter:
-            profiles.recount(state, stale)
+        profiles.recount(state, nodes)
         work.spend(20 + profiles.parts.size // 100)
         is_tight = select_tight(profiles.times[profiles.parts])
         changed = self._differing(is_tight, added)

@@ -143,6 +143,8 @@ class Profiles:
             for supply in self.capacities.values():
                 if supply.row_bits & changed:
                     self.stale[supply] = None
+                    if isinstance(supply, Nodes):
+                        supply.roomy_bits &= ~changed
             self._matrix_version = matrix.version
 
     def recount(self, state: State, supplies: Iterable[Supply]) -> None:

@@ -147,9 +147,36 @@ class Providers(Capacity):
 
 
 class Nodes(Capacity):
-    """The kinds on nodes, other than the GPU."""
+    """The kinds on nodes, other than the GPU.
+
+    Attributes:
+        roomy_bits: Nodes that fit a member of any need, and have not changed since the last count.
+    """
 
     may_be_shortage = False
+    roomy_bits = 0
+    _members_max = 1
+
+    def is_ample(self, times: int) -> bool:
+        """Return whether every need certainly fits this often, both now and by the last count."""
+        return self.roomy_bits.bit_count() >= times * self._members_max
+
+    def add_need(self, need: Need, position: int) -> None:
+        self.roomy_bits = 0
+        self._members_max = max(self._members_max, need.members)
+        super().add_need(need, position)
+        self._largest = self.amounts.max(axis=1, keepdims=True)
+
+    def select(self, state: State) -> None:
+        self.roomy_bits = 0
+        super().select(state)
+
+    def recount(self, state: State) -> Column:
+        times = super().recount(state)
+        is_roomy = np.zeros(len(self.places), np.bool_)
+        is_roomy[self.rows] = np.logical_and.reduce(self.free >= self._largest)
+        self.roomy_bits = to_bits(is_roomy)
+        return times
 
     def _find_places(self, state: State) -> Mask:
         if self._demand.gpu:
