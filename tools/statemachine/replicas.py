@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 
 from raftalloc.core import invariants, machine
-from raftalloc.core.codec.entries import decode_state, encode_state
+from raftalloc.core.codec.entries import decode_entry, decode_state, encode_entry, encode_state
 from raftalloc.core.model.commands import Allocate, Entry
 from raftalloc.core.model.events import (
     Event,
@@ -102,7 +102,8 @@ class Replicas:
         if replay:
             machine.fold(self.twin, records, index=index, at_ms=entry.at_ms)
         else:
-            other = machine.apply(self.twin, entry, index)
+            # Only a decoded entry has the columns that the fast path needs.
+            other = machine.apply(self.twin, decode_entry(encode_entry(entry)), index)
             for ours, theirs in zip_longest(
                 [*records, *result.outcomes], [*other.events, *other.outcomes]
             ):

@@ -111,6 +111,8 @@ class Workload:
             yield self._entry([self.set_prices()])
         if self.has_tenants:
             yield self._entry(access.Bind("tenant", "agent", each, "", c.HIGH) for each in TENANTS)
+        if self._has_sums():  # The fast path is most likely while nothing waits.
+            yield from self._press_sums()
         while True:
             if self.rng.random() < 0.02:
                 yield from self._idle()
@@ -124,6 +126,8 @@ class Workload:
                 yield self._entry([self._gap()])
             elif self.state.rules.observed_pace and self.uses("call_bursts", 0.02):
                 yield from self._call_burst()
+            elif self._has_sums() and self.rng.happens(0.1):
+                yield from self._press_sums()
             elif self._has_crowds() and self.rng.happens(0.1):
                 yield from self._crowd_window()
             elif self.uses("batches", 0.04):
@@ -139,6 +143,14 @@ class Workload:
         for _ in range(self.pick(2, 4, 8, 20)):
             self.now_ms = max(self.now_ms, min(next_due_ms(self.state), self.now_ms + 600_000))
             yield c.Entry(self.now_ms, "r1", (c.CommandEnvelope(c.Tick()),))
+
+    def _press_sums(self) -> Iterator[c.Entry]:
+        """Try to pass a limit on a sum by a batch, and then by a resize."""
+        owner = self.owner()
+        demands = [((self.pick(*NODE_SUBTYPES), 750),) for _ in range(12)]
+        yield self._entry(c.Allocate(*owner, each, duration_ms=self.period()) for each in demands)
+        grown = tuple((kind, 1_500) for kind in NODE_SUBTYPES)
+        yield self._entry([c.Resize(*self.allocation(), grown)])
 
     def _has_crowds(self) -> bool:
         return self._favours_crowds and self.state.rules.lowest_priority_ends
