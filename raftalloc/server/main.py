@@ -46,6 +46,7 @@ from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.busy_restart import wait_for_leader
 from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
+from raftalloc.server.wiring.data_check import check_data
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
 from raftalloc.storage.disk_space import is_disk_full
@@ -106,7 +107,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         directory = parsed.data_dir or config.data_directory(replica.replica_id)
         credentials = load_credentials(config, replica.replica_id)
         if parsed.check:
-            config.load_keyring(replica.replica_id)
+            _check_data_if_readable(config, replica.replica_id, directory)
             warning = credentials.expiry_warning() if credentials else ""
             return _report_error(f"warning: {warning}", 0) if warning else 0
         if config.encryption != Encryption():
@@ -128,6 +129,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log.exception("replica could not start or shut down")
         return _report_error(str(error), EXIT_SOFTWARE)
     return 0
+
+
+def _check_data_if_readable(config: Config, replica_id: str, directory: str) -> None:
+    try:
+        check_data(config, replica_id, directory)
+    except DataDirectoryError as error:
+        if not isinstance(error.__cause__, PermissionError):
+            raise
+        # An administrator may check the configuration of a service that has its own user.
+        _report_error(f"warning: {directory} was not checked, because this user cannot read it", 0)
 
 
 async def serve(
@@ -323,6 +334,10 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="data directory (default: <storage.data_dir>/<replica>)",
     )
-    parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="validate the configuration, and with --replica its certificates, key and data directory, then exit",
+    )
     parser.add_argument("--version", action="version", version=installed_version())
     return parser

@@ -2,6 +2,7 @@
 
     identity.json   cluster ID, replica ID and format version, and the key ID if encrypted
     lock            exclusive lock containing the holder's PID
+    ballast         space that a served replica frees when the disk is full
     raft/           the Raft log
     events/         the event store and snapshots
     rollups/        usage rollups and allocation history
@@ -38,6 +39,7 @@ FORMAT: Final = 2
 _PLAIN_FORMAT: Final = 1
 IDENTITY: Final = "identity.json"
 LOCK: Final = "lock"
+BALLAST: Final = "ballast"
 LOST_AND_FOUND: Final = "lost+found"
 """Present on every new ext4 volume."""
 DIVERGED: Final = "diverged.json"
@@ -92,10 +94,7 @@ def open_directory(
     try:
         unlock, found = _lock_and_initialize(disk, path, wanted, keyring)
     except OSError as error:
-        raise DataDirectoryError(
-            f"{path}: the data directory cannot be used ({error.strerror or error}); "
-            "check its disk and permissions, or use another directory"
-        ) from error
+        raise _unusable(path, error) from error
     return DataDirectory(
         path=path,
         cluster_id=cluster_id,
@@ -106,6 +105,37 @@ def open_directory(
         keyring=keyring,
         found_key_id=found.key_id,
     )
+
+
+def check_directory(
+    disk: Disk, path: str, *, cluster_id: str, replica_id: str, keyring: Keyring
+) -> None:
+    """Validate a directory like `open_directory`, without locking or changing it. It may be missing."""
+    try:
+        _check_contents(disk, path, DirectoryIdentity(cluster_id, replica_id), keyring)
+    except OSError as error:
+        raise _unusable(path, error) from error
+
+
+def _unusable(path: str, error: OSError) -> DataDirectoryError:
+    return DataDirectoryError(
+        f"{path}: the data directory cannot be used ({error.strerror or error}); "
+        "check its disk and permissions, or use another directory"
+    )
+
+
+def _check_contents(
+    disk: Disk, path: str, wanted: DirectoryIdentity, keyring: Keyring
+) -> DirectoryIdentity | None:
+    found = _check_identity(disk, path, wanted, keyring)
+    _check_not_diverged(disk, path)
+    if found and JOURNAL not in disk.list(path):
+        raise DataDirectoryError(
+            f"{path}: the Raft log ({JOURNAL}/) is missing, so this replica has lost its vote "
+            "and acknowledged entries; restore the log, or move the whole directory away "
+            "and rebuild the replica from its peers"
+        )
+    return found
 
 
 def _lock_and_initialize(
@@ -120,14 +150,7 @@ def _lock_and_initialize(
     unlock = disk.lock(f"{path}/{LOCK}")
     try:
         # Check again: another process may have initialized the directory before it was locked.
-        found = _check_identity(disk, path, wanted, keyring)
-        _check_not_diverged(disk, path)
-        if found and JOURNAL not in disk.list(path):
-            raise DataDirectoryError(
-                f"{path}: the Raft log ({JOURNAL}/) is missing, so this replica has lost its vote "
-                "and acknowledged entries; restore the log, or move the whole directory away "
-                "and rebuild the replica from its peers"
-            )
+        found = _check_contents(disk, path, wanted, keyring)
         if not found and not disk.has_free_space(path, FREE_BYTES_MIN):
             raise DataDirectoryError(
                 f"{path}: a new replica needs at least {FREE_BYTES_MIN >> 20} MiB of free disk space; "

@@ -36,6 +36,8 @@ class DiskSpace:
     needed_bytes: int = 0
     free_inodes: int = 0
     needed_inodes: int = 0
+    total_bytes: int = 0
+    resume_bytes: int = 0
 
     @property
     def is_low(self) -> bool:
@@ -108,6 +110,8 @@ class DiskSpaceMeter:
             needed_bytes=int(needed * ratio),
             free_inodes=max(inodes.f_favail, 0),
             needed_inodes=int(needed_inodes * ratio),
+            total_bytes=usage.total,
+            resume_bytes=int(needed * RESUME_RATIO),
         )
         return self.latest
 

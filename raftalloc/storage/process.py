@@ -1,6 +1,6 @@
 """Run the event store in a child process, so that RocksDB cannot stall decisions.
 
-    python -m raftalloc.storage.process DIRECTORY CLUSTER_ID
+    python -m raftalloc.storage.process DIRECTORY CLUSTER_ID [BALLAST_DIRECTORY]
 
 The processes exchange msgpack frames over sockets, in order. A request is [id, method, arguments] and
 a response is [id, error, result], where error is None or [exception name, message]. The child first
@@ -24,6 +24,7 @@ import msgpack
 from raftalloc.errors import DataDirectoryError, RaftallocError, ReplicaFailed
 from raftalloc.runtime.system import SystemClock, SystemDisk, read_frame, write_frame
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from raftalloc.storage.ballast import Ballast
 from raftalloc.storage.key_pipe import KeyedSpawner, receive_keyring
 from raftalloc.storage.rocks import RocksStore, lower_compaction_priority
 
@@ -79,13 +80,14 @@ async def open_process_store(
     clock: Clock | None = None,
     keyring: Keyring = NO_ENCRYPTION,
     cluster_id: str = "",
+    ballast: Ballast | None = None,
 ) -> ProcessStore:
     """Start the child and wait until it has opened the store at the absolute `path`.
 
     Raises `DataDirectoryError` if the store cannot be opened.
     """
     child = await KeyedSpawner(spawn, keyring).start_child(
-        "raftalloc.storage.process", [path, cluster_id]
+        "raftalloc.storage.process", [path, cluster_id, *([ballast.directory] if ballast else [])]
     )
     try:
         _, error, _ = msgpack.unpackb(await child.receive())
@@ -319,8 +321,10 @@ def _decode_error(error: Sequence[str]) -> Exception:
 class _ChildStore(RocksStore):
     """The child's store, extended with chunked snapshot transfers keyed by a parent-chosen ID."""
 
-    def __init__(self, disk: Disk, path: str, keyring: Keyring, cluster_id: str) -> None:
-        super().__init__(disk, path, keyring=keyring, cluster_id=cluster_id)
+    def __init__(
+        self, disk: Disk, path: str, keyring: Keyring, cluster_id: str, ballast: Ballast | None
+    ) -> None:
+        super().__init__(disk, path, keyring=keyring, cluster_id=cluster_id, ballast=ballast)
         self._transfers: dict[int, bytearray] = {}
 
     async def write_chunk(self, transfer_id: int, chunk: bytes) -> None:
@@ -361,15 +365,18 @@ def main() -> None:
     # Redirect stdout, so that library output cannot corrupt the frame stream.
     response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.stdin.fileno(), response_fd))
+    ballast = Ballast(sys.argv[3]) if sys.argv[3:] else None
+    asyncio.run(_serve(sys.argv[1], sys.argv[2], ballast, sys.stdin.fileno(), response_fd))
 
 
-async def _serve(path: str, cluster_id: str, request_fd: int, response_fd: int) -> None:
+async def _serve(
+    path: str, cluster_id: str, ballast: Ballast | None, request_fd: int, response_fd: int
+) -> None:
     """Serve requests sequentially. Blocking is safe because the loop has no other tasks."""
     keyring = receive_keyring(request_fd)
     try:
         store = await open_when_unlocked(
-            lambda: _ChildStore(SystemDisk(), path, keyring, cluster_id)
+            lambda: _ChildStore(SystemDisk(), path, keyring, cluster_id, ballast)
         )
     except (DataDirectoryError, OSError) as error:
         write_frame(response_fd, msgpack.packb((0, ("DataDirectoryError", str(error)), None)))

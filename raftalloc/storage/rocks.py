@@ -24,8 +24,11 @@ that hold only deleted blocks do not count towards the size limit.
 
 from __future__ import annotations
 
+import errno
+import os
+import re
 import struct
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
     from rocksdict import RdictIter
 
     from raftalloc.runtime.ports import Disk
+    from raftalloc.storage.ballast import Ballast
 
 READ_BYTES_MAX: Final = 4 << 20
 """Soft size limit for a page of blocks, which grows about tenfold when rendered as JSON."""
@@ -77,6 +81,15 @@ _INDEX: Final = struct.Struct(">Q")
 _INDEX_MAX: Final = (1 << 64) - 1
 _KEYS_LENGTH: Final = struct.Struct(">I")
 _REBUILD: Final = "move this directory away and restart to rebuild it from the Raft log"
+_GRANT_ACCESS: Final = "give the replica's user read and write access to every file in it"
+_REMEDIES: Final = {
+    errno.EACCES: _GRANT_ACCESS,
+    errno.EPERM: _GRANT_ACCESS,
+    errno.EMFILE: "raise the limit on open files",
+    errno.ENOMEM: "free some memory",
+}
+"""For the errors that do not mean damage."""
+_FAILED_SYNC: Final = re.compile(r"while \w*sync", re.IGNORECASE)
 _DAMAGED: Final = "DAMAGED"
 _SCRUB_KEYS: Final = 2_000
 _SCRUB_BYTES: Final = 256 << 10
@@ -121,11 +134,13 @@ class RocksStore:
         keyring: Keyring = NO_ENCRYPTION,
         cluster_id: str = "",
         compacts: bool = True,
+        ballast: Ballast | None = None,
     ) -> None:
         """Open or create the store. Raises `DataDirectoryError` if it is locked or corrupt.
 
         With `read_only`, open a point-in-time view of an existing store without locking it.
         A compaction that meets damage stops all writes, so a salvage turns `compacts` off.
+        With a `ballast`, a write that finds the disk full is repeated once.
         """
         access = AccessType.read_only() if read_only else AccessType.read_write()
         if not read_only:
@@ -142,11 +157,9 @@ class RocksStore:
         options.set_disable_auto_compactions(not compacts)
         # Without this, rocksdict loads the options that the store was last opened with.
         families = None if compacts else {"default": options}
-        try:
-            self._db: Rdict | None = Rdict(f"{path}/db", options, families, access_type=access)
-        except Exception as error:
-            # rocksdict raises plain `Exception`, so only the message identifies the cause.
-            raise DataDirectoryError(f"{path}: {_describe_open_error(error)}") from error
+        self._ballast = ballast
+        self._open_db = partial(_open_db, path, options, families, access)
+        self._db: Rdict | None = self._open_db()
         try:
             with _translate_errors():
                 self._check_key(self._db)
@@ -161,10 +174,7 @@ class RocksStore:
     @_translating
     async def append_all(self, blocks: Sequence[tuple[int, bytes, Sequence[str]]]) -> None:
         """Write several (index, block, keys) entries atomically."""
-        batch = WriteBatch(raw_mode=True)
-        self._put_all(batch, blocks)
-        self._unsynced_bytes += batch.size_in_bytes()
-        self._require_db().write(batch)
+        self._unsynced_bytes += self._retry_if_full(self._write_blocks, blocks)
         if self._unsynced_bytes > UNSYNCED_BYTES_MAX:
             self._unsynced_bytes = 0
             await self.sync()
@@ -230,6 +240,9 @@ class RocksStore:
     @_translating
     async def prune(self, below_index: int) -> int:
         """Delete up to `PRUNE_BLOCKS_MAX` old blocks and their keys, and return the count."""
+        return self._retry_if_full(self._prune, below_index)
+
+    def _prune(self, below_index: int) -> int:
         db = self._require_db()
         batch = WriteBatch(raw_mode=True)
         count = 0
@@ -250,9 +263,11 @@ class RocksStore:
     @_translating
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Save a snapshot with a RocksDB checkpoint, and return its path and state size."""
-        db = self._require_db()
         await self.sync()
-        return self._snapshots.save(index, state, manifest, lambda path: _checkpoint(db, path))
+        return self._retry_if_full(self._snapshots.save, index, state, manifest, self._checkpoint)
+
+    def _checkpoint(self, path: str) -> None:
+        Checkpoint(self._require_db()).create_checkpoint(path)
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
         return self._snapshots.load()
@@ -311,10 +326,7 @@ class RocksStore:
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
         """Write the metadata record and older blocks atomically, then sync."""
-        batch = WriteBatch(raw_mode=True)
-        self._put_all(batch, blocks)
-        batch.put(_METADATA_KEY, self._seal(_METADATA_KEY, note))
-        self._require_db().write(batch)
+        self._retry_if_full(self._write_blocks, blocks, note)
         await self.sync()
 
     async def copy_to(self, target: RocksStore) -> AsyncIterator[int]:
@@ -399,15 +411,37 @@ class RocksStore:
     def _open_block(self, db_key: bytes, value: bytes) -> tuple[bytes, list[str]]:
         return _decode_value(self._open(db_key, value))
 
-    def _put_all(
-        self, batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
-    ) -> None:
+    def _retry_if_full(self, write: Callable[..., _Result], *arguments: object) -> _Result:
+        try:
+            return write(*arguments)
+        except Exception as error:
+            # After a failed sync, earlier writes may be lost too.
+            if self._ballast is None or not is_disk_full(error) or _FAILED_SYNC.search(str(error)):
+                raise
+        self._ballast.release_after_failed_write()
+        # After a failed write, RocksDB refuses all others until it is reopened. Closing repeats the error.
+        with suppress(OSError), _translate_errors():
+            self._require_db().close()
+        self._db = None
+        self._db = self._open_db()
+        return write(*arguments)
+
+    def _write_blocks(
+        self, blocks: Sequence[tuple[int, bytes, Sequence[str]]], note: bytes | None = None
+    ) -> int:
+        """Write blocks and any metadata record atomically, and return their size in bytes."""
+        batch = WriteBatch(raw_mode=True)
         for index, block, keys in blocks:
             encoded_index = _INDEX.pack(index)
             db_key = _BLOCK_PREFIX + encoded_index
             batch.put(db_key, self._seal(db_key, _encode_value(block, keys)))
             for key in keys:
                 batch.put(self._secondary_prefix(key) + encoded_index, b"")
+        if note is not None:
+            batch.put(_METADATA_KEY, self._seal(_METADATA_KEY, note))
+        size = batch.size_in_bytes()
+        self._require_db().write(batch)
+        return size
 
 
 def lower_compaction_priority() -> None:
@@ -441,6 +475,16 @@ def _options() -> Options:
     return options
 
 
+def _open_db(
+    path: str, options: Options, families: dict[str, Options] | None, access: AccessType
+) -> Rdict:
+    try:
+        return Rdict(f"{path}/db", options, families, access_type=access)
+    except Exception as error:
+        # rocksdict raises plain `Exception`, so only the message identifies the cause.
+        raise DataDirectoryError(f"{path}: {_describe_open_error(error)}") from error
+
+
 def _describe_open_error(error: Exception) -> str:
     text = str(error)
     # RocksDB's messages for a lock held by another process and by this one.
@@ -448,11 +492,8 @@ def _describe_open_error(error: Exception) -> str:
         return f"the event store is in use by another process ({text})"
     if is_disk_full(error) or "read-only" in text.lower():
         return f"the event store cannot be written ({text}); check disk space and permissions"
-    return f"the event store cannot be opened ({text}); {_REBUILD}"
-
-
-def _checkpoint(db: Rdict, path: str) -> None:
-    Checkpoint(db).create_checkpoint(path)
+    remedies = (remedy for code, remedy in _REMEDIES.items() if os.strerror(code) in text)
+    return f"the event store cannot be opened ({text}); {next(remedies, _REBUILD)}"
 
 
 def _encode_value(block: bytes, keys: Sequence[str]) -> bytes:

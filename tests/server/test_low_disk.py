@@ -77,6 +77,7 @@ def test_low_disk_refuses_only_new_work_until_space_returns(run, volume):
         async with replica(volume / "data") as client:
             await register(client)
             first, second = [await allocate(client, lease_ttl_ms=600_000) for _ in range(2)]
+            assert not list(volume.rglob("ballast")), "an embedded replica has none"
             leave_free(volume, 10 * MIB)
             status = await wait_for_status(client, lambda status: status.refuses_new_work)
             assert len(list(find_problems([status]))) == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
@@ -139,3 +140,10 @@ def test_only_a_held_lock_is_reported_as_in_use(tmp_path, monkeypatch, text, dia
     monkeypatch.setattr("raftalloc.storage.rocks.Rdict", fail)
     with pytest.raises(DataDirectoryError, match=diagnosis):
         open_store(tmp_path)
+
+
+def test_denied_access_is_not_taken_for_damage(tmp_path, monkeypatch):
+    denied = Exception("IO error: While open a file for appending: db/LOG: Permission denied")
+    monkeypatch.setattr("raftalloc.storage.rocks.Rdict", Mock(side_effect=denied))
+    with pytest.raises(DataDirectoryError, match=r"access to every file in it$"):
+        RocksStore(SystemDisk(), str(tmp_path))

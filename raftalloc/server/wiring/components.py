@@ -26,6 +26,7 @@ from raftalloc.runtime.system import CpuPressure
 from raftalloc.server.leadership import Leadership
 from raftalloc.server.servicers.spending import SpendingMonitor
 from raftalloc.server.wiring.audit import Audit, open_audit
+from raftalloc.server.wiring.ballasted_log import BallastedLogDisk
 from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
 from raftalloc.server.wiring.context import BuildContext
 from raftalloc.server.wiring.directory_watch import DirectoryWatch
@@ -61,8 +62,9 @@ from raftalloc.service.rollups.follower import RollupFollower
 from raftalloc.service.rollups.recent_work import fetch_recent_work
 from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.service.watch.streams import WatchHub
+from raftalloc.storage.ballast import Ballast, BallastKeeper
 from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
-from raftalloc.storage.disk_space import DiskSpaceMeter
+from raftalloc.storage.disk_space import DiskSpace, DiskSpaceMeter
 from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
@@ -159,6 +161,8 @@ class ComponentBuilder(BuildContext):
 
     async def open(self, path: str) -> Components:
         """Start all components on a data directory. Raises ConfigError or DataDirectoryError."""
+        if ballast := self._ballast(path):
+            ballast.release_if_needed_to_start()
         directory = open_directory(
             self.ports.disk,
             path,
@@ -261,6 +265,10 @@ class ComponentBuilder(BuildContext):
             directory=directory.path,
         )
 
+    def _ballast(self, path: str) -> Ballast | None:
+        """Return None for an embedded replica, of which a user may have many."""
+        return Ballast(path) if self.config.replicas else None
+
     async def _open_store(
         self, directory: DataDirectory, stalls: StallDetector
     ) -> InstrumentedStore:
@@ -269,12 +277,15 @@ class ComponentBuilder(BuildContext):
         path = directory.events_path
         keyring = directory.keyring
         cluster_id = directory.cluster_id
+        ballast = self._ballast(directory.path)
         if self.config.storage.event_store == "process":
             inner = await open_process_store(
-                self.ports.spawn, path, keyring=keyring, cluster_id=cluster_id
+                self.ports.spawn, path, keyring=keyring, cluster_id=cluster_id, ballast=ballast
             )
         else:
-            inner = RocksStore(self.ports.disk, path, keyring=keyring, cluster_id=cluster_id)
+            inner = RocksStore(
+                self.ports.disk, path, keyring=keyring, cluster_id=cluster_id, ballast=ballast
+            )
         store = InstrumentedStore(inner, self.ports.clock, self.metrics, stalls)
         self.exit_stack.push_async_callback(store.close)
         return store
@@ -363,15 +374,16 @@ class ComponentBuilder(BuildContext):
         stalls: StallDetector,
     ) -> InstrumentedReplica:
         """Create the Raft member without starting it."""
+        log_disk = self.ports.log_disk
+        if ballast := self._ballast(directory.path):
+            log_disk = BallastedLogDisk(log_disk, ballast)
         consensus = InstrumentedReplica(
             replica_id=self.replica_id,
             peers=self._peers(),
             listen=self._raft_listen(),
             cluster_id=self.config.cluster_id,
             directory=directory.raft_path,
-            log_disk=InstrumentedLogDisk(
-                self.ports.log_disk, self.ports.clock, self.metrics, stalls
-            ),
+            log_disk=InstrumentedLogDisk(log_disk, self.ports.clock, self.metrics, stalls),
             clock=self.ports.clock,
             net=self.ports.net,
             rng=self.ports.rng,
@@ -519,9 +531,21 @@ class ComponentBuilder(BuildContext):
         gossip: Gossip,
     ) -> SpaceGuard:
         meter = DiskSpaceMeter(directory.raft_path, self.config.raft.segment_bytes)
+        ballast = self._ballast(directory.path)
+        keeper = BallastKeeper(ballast, self.ports.clock) if ballast else None
+
+        def measure() -> DiskSpace:
+            latest = meter.measure(retention.store_bytes, retention.snapshot_bytes)
+            if keeper:
+                keeper.adjust(latest)
+            return latest
+
+        engine.snapshot_fits = lambda: (
+            not meter.latest.is_low or meter.latest.free_bytes > 2 * retention.snapshot_bytes
+        )
         space = SpaceGuard(
             replica_id=self.replica_id,
-            measure=lambda: meter.measure(retention.store_bytes, retention.snapshot_bytes),
+            measure=measure,
             engine=engine,
             consensus=consensus,
             gossip=gossip,

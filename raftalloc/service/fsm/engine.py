@@ -157,6 +157,8 @@ class Engine:
         """Whether recent entries include many batches, so that catch-up probably will too."""
         self.on_durable: Callable[[int], None] = lambda _index: None
         """Called with the index of each durable, verified snapshot. Raft may compact up to it."""
+        self.snapshot_fits: Callable[[], bool] = lambda: True
+        """A snapshot that is due waits until the disk has room for it."""
         self.has_urgent_calls: Callable[[], bool] = lambda: False
         """Whether a call is in flight that encoding a large entry should not delay."""
         self.command_cost = CommandCost()
@@ -340,7 +342,7 @@ class Engine:
         replay_too_slow = not self._pending_snapshots and self._replay_cost.needs_snapshot(
             self.state.live_count()
         )
-        if applied.index >= self._snapshot_due_index or replay_too_slow:
+        if (applied.index >= self._snapshot_due_index or replay_too_slow) and self.snapshot_fits():
             self._queue_snapshot()
         for subscriber in self._subscribers:
             subscriber(applied)
