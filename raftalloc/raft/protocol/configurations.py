@@ -279,9 +279,13 @@ class Configurations:
     def on_removal_notice(self, message: Message) -> None:
         """Accept a removal notice only if it is newer than our configuration.
 
-        A lagging peer may not know that this replica has been added.
+        A lagging peer may not know that this replica has been added. A peer that has just joined also
+        notifies the replicas in its `cluster.toml` that have yet to be added.
         """
-        if message.get("gone", 0) > self.index and not self._was_removed:
+        was_added = any(
+            membership.find_member(members, self._replica_id) for _, members in self._history
+        )
+        if was_added and message.get("gone", 0) > self.index and not self._was_removed:
             logger.warning("replica %s was removed from the cluster", self._replica_id)
             self._was_removed = True
 

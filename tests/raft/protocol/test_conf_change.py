@@ -382,3 +382,22 @@ def test_membership_change_is_reported_once_by_the_leader(tmp_path: Path, run_vi
 
     leader_id = run_virtual(scenario())
     assert reports == [(leader_id, 3, 2), (leader_id, 2, 3)]
+
+
+def test_replica_that_waits_to_be_added_is_not_removed(tmp_path: Path, run_virtual: Run):
+    async def scenario() -> None:
+        cluster = SimulatedCluster(tmp_path, 3)
+        await cluster.start()
+        leader = await cluster.leader()
+        await leader.propose(b"before")
+        cluster.configure_replica("d")
+        cluster.configure_replica("e")
+        await cluster.start("d", "e")
+        await asyncio.sleep(1)
+        await leader.add_member(new_member("d"))
+        await until(lambda: "d" in voters(leader))
+        await asyncio.sleep(1)
+        assert not cluster.replicas["e"].is_removed
+        await cluster.stop()
+
+    run_virtual(scenario())
