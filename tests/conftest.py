@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 
-from raftalloc.cli import local_cluster
+from raftalloc.cli.replicas import ports
 from raftalloc.config import discovery
 from raftalloc.runtime.memory import gc_paused
 from tests.cost_report import CostReport
@@ -190,7 +190,7 @@ def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterat
 def _closed_default_ports() -> Iterator[None]:
     """Send a command that finds no cluster to a closed port, because the default ones may be the user's."""
     with socket.socket() as closed, pytest.MonkeyPatch.context() as patch:
-        closed.bind((local_cluster.HOST, 0))
+        closed.bind((ports.HOST, 0))
         host, port = closed.getsockname()
         unreachable = discovery.FoundCluster((f"{host}:{port}",), discovery.Source("default"))
         patch.setattr(discovery, "DEFAULT_CLUSTER", unreachable)
@@ -287,7 +287,7 @@ def namespaces() -> None:
 @pytest.fixture
 def free_ports() -> Ports:
     """`free_ports(3)` reserves three distinct loopback ports."""
-    return local_cluster.free_ports
+    return ports.free_ports
 
 
 @pytest.fixture

@@ -197,6 +197,23 @@ def process_cpu_seconds(pid: int) -> float:
     return times.user + times.system
 
 
+def process_files(pid: int) -> list[str]:
+    """Return the paths of a process's open files, or none if it cannot be inspected."""
+    try:
+        return [file.path for file in psutil.Process(pid).open_files()]
+    except (psutil.Error, OSError):
+        return []
+
+
+def process_ports(pid: int) -> set[int]:
+    """Return the TCP ports that a process listens on, or none if it cannot be inspected."""
+    try:
+        sockets = psutil.Process(pid).net_connections("tcp")
+    except (psutil.Error, OSError):
+        return set()
+    return {each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN}
+
+
 def boot_id(root: Path) -> str:
     """Identify this boot of the machine or container, whatever its host name. Return "" if unknown."""
     try:

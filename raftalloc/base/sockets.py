@@ -11,15 +11,20 @@ if TYPE_CHECKING:
 
 def is_port_free(host: str, port: int) -> bool:
     """Return whether a server could listen on the address."""
+    return find_bind_error(host, port) is None
+
+
+def find_bind_error(host: str, port: int) -> OSError | None:
+    """Return the error that a server would get for the address, if any."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             # Like a server, ignore reservations and connections in TIME_WAIT.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
-    except OSError:
-        return False
-    return True
+    except OSError as error:
+        return error
+    return None
 
 
 def local_ports(endpoints: Iterable[str]) -> set[str]:

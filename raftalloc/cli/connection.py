@@ -8,6 +8,7 @@ parameters (see `option_groups`).
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -287,7 +288,11 @@ def exit_on_error(*, as_json: bool, command: Callable[..., None] | None = None) 
     except OSError as error:
         if isinstance(error, BrokenPipeError):
             raise
-        local = InvalidRequest(str(error.filename or "this machine"), error.strerror or str(error))
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        remedy = "free some disk space, and repeat the command" if is_full else ""
+        local = InvalidRequest(
+            str(error.filename or "this machine"), error.strerror or str(error), remedy
+        )
         output.show_error(local, as_json=as_json)
         raise typer.Exit(int(Exit.LOCAL)) from error
     except KeyboardInterrupt:

@@ -10,48 +10,48 @@ A cluster's directory contains:
     certs/        certificates, with a generated configuration
 
 This module owns process management, and talks to replicas only through the public API.
-
-`free_ports` reserves a port with a socket that is bound but never listens. Linux then refuses the
-port to other reservations and never assigns it to an outgoing connection, while a server that sets
-SO_REUSEADDR can still listen on it. Reservations end with this process. The ports lie below the
-default ephemeral range, so outgoing connections do not take those of a detached cluster either.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
-import fcntl
-import itertools
-import json
+import errno
 import os
 import signal
-import socket
-import sys
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.base.small_files import read_small_json, replace_file
-from raftalloc.base.sockets import is_port_free
+from raftalloc.base.small_files import replace_file
+from raftalloc.base.sockets import find_bind_error
+from raftalloc.cli.replicas.directory import create_ignored_directory, lock_directory
+from raftalloc.cli.replicas.generated_config import render_config
+from raftalloc.cli.replicas.process import Process
+from raftalloc.cli.replicas.quorum import find_leader
+from raftalloc.cli.replicas.run_file import RunFile
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import embedded_config, load_config, load_connection
-from raftalloc.config.clusters import GENERATED_CONFIG, LOCAL_DIRECTORY, RUN_FILE
+from raftalloc.config.clusters import (
+    CONFIG_PATH_FILE,
+    GENERATED_CONFIG,
+    LOCAL_DIRECTORY,
+    RUN_FILE,
+    follow_move,
+)
 from raftalloc.config.user import ClusterRecord
-from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
+from raftalloc.errors import ConfigError, RaftallocError, Unavailable
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
     from raftalloc.config import Config
     from raftalloc.security.files import TlsFiles
 
 DEFAULT_DIRECTORY: Final = LOCAL_DIRECTORY
-FIRST_PORTS: Final = {"grpc": 7001, "raft": 7101, "http": 7201}
 START_SECONDS: Final = 60.0
 """Startup timeout. A replica may have to replay a long log."""
 STOP_SECONDS: Final = 10.0
@@ -59,19 +59,8 @@ REPORTER_MODULE: Final = "raftalloc.cli.card_reporter"
 _POLL_SECONDS: Final = 0.05
 _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
-_CONFIG_PATH: Final = "config-path"
 _REPORTER: Final = "card_reporter"
 _STATUS_METHOD: Final = "/raftalloc.api.v1.Admin/Status"
-
-_RESET_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-HOST: Final = "127.0.0.1"
-_PORTS: Final = range(20_000, 32_000)
-_RECENT_RESERVATIONS: Final = 128
-
-# Start at a different port in each process, to avoid the ports of a detached cluster that is stopped.
-_port_cursor: Final = itertools.count(os.getpid() * 97)
-_reserved_ports: Final[dict[int, socket.socket]] = {}
 
 
 class GroupError(RaftallocError):
@@ -88,6 +77,9 @@ class LocalCluster:
         self.config = config
         self._processes = dict(processes or {})
         self.card_reporter: Process | None = None
+        self.started_data_dir = ""
+        """The `storage.data_dir` of the last start, if known. This process's environment may differ."""
+        self._is_locked = False
         self._transports: dict[str, GrpcTransport] = {}
 
     @classmethod
@@ -106,14 +98,12 @@ class LocalCluster:
         `settings` maps cluster.toml section names to their options. `include` is a file with
         further settings.
         """
-        _create_ignored_directory(directory)
+        create_ignored_directory(directory)
         path = directory / GENERATED_CONFIG
-        header = f"include = {json.dumps(str(include), ensure_ascii=False)}\n" if include else ""
-        path.write_text(
-            header
-            + _render_config(replicas, cluster_id, any_ports=any_ports, settings=settings or {}),
-            encoding="utf-8",
+        text = render_config(
+            replicas, cluster_id, any_ports=any_ports, settings=settings or {}, include=include
         )
+        replace_file(path, text.encode())
         return cls(directory, load_config(path))
 
     @classmethod
@@ -127,27 +117,18 @@ class LocalCluster:
 
         Without `needs_config`, one whose configuration is unreadable is returned too, and can be stopped.
         """
-        try:
-            record = read_small_json(directory / RUN_FILE)
-            config = record["config"]
-            processes = {name: Process.from_row(row) for name, row in record["replicas"].items()}
-            reporter = Process.from_row(record[_REPORTER]) if _REPORTER in record else None
-        except FileNotFoundError:
+        record = RunFile.read(directory)
+        if record is None:
             return None
-        except (ValueError, KeyError, TypeError) as error:
-            path = directory / RUN_FILE
-            raise DataDirectoryError(
-                f"{path} is damaged ({error}); remove it if none of its replicas are running"
-            ) from error
         try:
-            cluster = cls(directory, load_connection(config), processes)
+            config = load_connection(record.config)
         except ConfigError:
             if needs_config:
                 raise
-            cluster = cls(
-                directory, replace(embedded_config(directory, {}), path=config), processes
-            )
-        cluster.card_reporter = reporter
+            config = replace(embedded_config(directory, {}), path=str(record.config))
+        cluster = cls(directory, config, record.replicas)
+        cluster.card_reporter = record.card_reporter
+        cluster.started_data_dir = record.data_dir
         return cluster
 
     @classmethod
@@ -156,9 +137,13 @@ class LocalCluster:
         path = directory / GENERATED_CONFIG
         if path.exists():
             return cls.from_config(directory, path)
-        if not (directory / _CONFIG_PATH).exists():
+        if not (directory / CONFIG_PATH_FILE).exists():
             return None
-        path = Path(os.fsdecode((directory / _CONFIG_PATH).read_bytes()))
+        path = Path(os.fsdecode((directory / CONFIG_PATH_FILE).read_bytes()))
+        if (moved := follow_move(directory, path)) != path:
+            cluster = cls.from_config(directory, moved)
+            if cluster.has_data:  # Otherwise it may be another file of the same name.
+                return cluster
         if not path.exists():
             raise ConfigError(
                 f"{directory} holds the cluster of {path}, which is missing; "
@@ -192,8 +177,8 @@ class LocalCluster:
         return process is not None and process.alive()
 
     def running(self) -> list[str]:
-        """Return the IDs of the running replicas."""
-        return list(filter(self.alive, self.replica_ids or self._processes))
+        """Return the IDs of the running replicas, even if the configuration no longer lists them."""
+        return list(filter(self.alive, dict.fromkeys([*self.replica_ids, *self._processes])))
 
     def has_crashed(self) -> bool:
         """Return whether a replica has exited, and is not known to have done so cleanly."""
@@ -227,27 +212,37 @@ class LocalCluster:
 
         authority = CertificateAuthority(self.config.tls.directory, self.config.cluster_id, now_s)
         with suppress(OSError):  # The authority reports an unusable directory.
-            _create_ignored_directory(Path(self.config.tls.directory))
+            create_ignored_directory(Path(self.config.tls.directory))
         authority.ensure_valid(self.config.tls_addresses())
 
     def start(self, *replica_ids: str) -> list[str]:
         """Start the given replicas (default: all) unless running, and return the IDs started.
 
         Raises:
-            GroupError: A port is in use. No replica was started.
+            GroupError: An address cannot be used. No replica was started.
+            OSError: The directory cannot be written. No replica was started.
         """
         to_start = [name for name in replica_ids or self.replica_ids if not self.alive(name)]
-        self._check_ports(to_start)
-        _create_ignored_directory(self.directory)
-        self.ensure_certificates()
         for replica_id in to_start:
-            module, *arguments = self.program(replica_id)
-            self._processes[replica_id] = Process.spawn(module, arguments, self.log(replica_id))
-        self._write_run_file()
+            self.check_addresses(replica_id)
+        create_ignored_directory(self.directory)
+        self.ensure_certificates()
+        if to_start:
+            self.started_data_dir = os.path.abspath(self.config.storage.data_dir)
+        try:
+            for replica_id in to_start:
+                module, *arguments = self.program(replica_id)
+                self._processes[replica_id] = Process.spawn(module, arguments, self.log(replica_id))
+            self._write_run_file()
+        except BaseException:  # `down` could not find an unrecorded replica.
+            for replica_id in to_start:
+                self.signal(replica_id, signal.SIGKILL)
+            raise
         return to_start
 
     async def restart_replica(self, replica_id: str) -> None:
         """Stop a replica, and start it with this process's software. A leader first transfers leadership."""
+        self._write_run_file()  # If this is impossible, the replica must keep running.
         await self._terminate([replica_id], STOP_SECONDS)
         self.start(replica_id)
 
@@ -264,25 +259,25 @@ class LocalCluster:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """Exclude the other commands that restart or stop the cluster, and adopt their processes."""
-        descriptor = os.open(self.directory, os.O_RDONLY)
-        try:
-            while True:
-                with suppress(BlockingIOError):
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                await asyncio.sleep(_POLL_SECONDS)
-            self.adopt_processes()
+        """Lock the directory, and adopt the processes of other commands. Blocks can be nested."""
+        if self._is_locked:
             yield
-        finally:
-            os.close(descriptor)
+            return
+        async with lock_directory(self.directory):
+            self.adopt_processes()
+            self._is_locked = True
+            try:
+                yield
+            finally:
+                self._is_locked = False
 
     def adopt_processes(self) -> None:
         """Take over the processes that another command has started in place of exited ones."""
-        recorded = self.find(self.directory, needs_config=False)
+        recorded = RunFile.read(self.directory)
         if recorded is None:
             return
-        for replica_id, process in recorded._processes.items():
+        self.started_data_dir = recorded.data_dir
+        for replica_id, process in recorded.replicas.items():
             if not self.alive(replica_id) and process.pid != self.pid(replica_id):
                 self._processes[replica_id] = process
         if not (self.card_reporter and self.card_reporter.alive()):
@@ -291,7 +286,7 @@ class LocalCluster:
     def record_for_user(self) -> bool:
         """Let the user find and restart the cluster from any directory. Return whether that worked."""
         if not self.is_generated:
-            replace_file(self.directory / _CONFIG_PATH, bytes(Path(self.config.path).resolve()))
+            replace_file(self.directory / CONFIG_PATH_FILE, bytes(Path(self.config.path).resolve()))
         return ClusterRecord(str(self.directory.resolve())).save()
 
     def forget(self) -> None:
@@ -454,199 +449,35 @@ class LocalCluster:
         """Whether the configuration is generated and has never run, so its ports can change."""
         return self.is_generated and not (self.directory / "data").exists()
 
-    def _check_ports(self, replica_ids: Iterable[str]) -> None:
-        remedy = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
-        for replica_id in replica_ids:
-            replica = self.config.replica(replica_id)
-            for name, address in replica.listen_addresses().items():
-                if not is_port_free(address.host, address.port):
-                    raise GroupError(
-                        f"{self.config.path}: {address}, the {name} address of {replica_id}, is in use;"
-                        f" stop the process using it, or {remedy}"
-                    )
+    @property
+    def has_data(self) -> bool:
+        """Whether any replica's data directory exists, as now configured."""
+        return any(Path(self.config.data_directory(name)).exists() for name in self.replica_ids)
+
+    def check_addresses(self, replica_id: str, own_ports: Collection[int] = ()) -> None:
+        """Raise GroupError unless the replica can listen, once its process has freed `own_ports`."""
+        for name, address in self.config.replica(replica_id).listen_addresses().items():
+            port = 0 if address.port in own_ports else address.port
+            if error := find_bind_error(address.host, port):
+                raise GroupError(
+                    f"{self.config.path}: {address}, the {name} address of {replica_id}, "
+                    + self._explain_bind_error(name, error)
+                )
+
+    def _explain_bind_error(self, name: str, error: OSError) -> str:
+        if error.errno == errno.EADDRINUSE:
+            remedy = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
+            return f"is in use; stop the process using it, or {remedy}"
+        if error.errno != errno.EADDRNOTAVAIL:
+            return f"cannot be used ({error.strerror}); correct it"
+        if not (self.is_generated and name == "grpc"):
+            return "is not an address of this machine; correct it"
+        return (
+            "is not an address of this machine; add --listen with its current name or address, "
+            "and invite the other machines again"
+        )
 
     def _write_run_file(self) -> None:
-        self.directory.mkdir(parents=True, exist_ok=True)
-        replicas = {name: process.to_row() for name, process in self._processes.items()}
-        record: dict[str, object] = {
-            "config": str(Path(self.config.path).resolve()),
-            "replicas": replicas,
-        }
-        if self.card_reporter:
-            record[_REPORTER] = self.card_reporter.to_row()
-        replace_file(self.directory / RUN_FILE, f"{json.dumps(record, indent=2)}\n".encode())
-
-
-def member_ids(response: admin_pb2.StatusResponse) -> set[str]:
-    """Return the member IDs according to one replica."""
-    ids = {each.replica_id for each in response.replicas}
-    return ids - {response.replica_id} if response.removed else ids | {response.replica_id}
-
-
-def find_leader(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> str:
-    """Return the ID of a replica that leads a majority of the voters, or an empty string."""
-    responses = [status for status in statuses.values() if not isinstance(status, RaftallocError)]
-    leaders = [status for status in responses if status.role == "leader"]
-    for leader in leaders:
-        learners = {each.replica_id for each in leader.replicas if each.learner}
-        followers = sum(
-            status.leader_id == leader.replica_id and status.replica_id not in learners
-            for status in responses
-        )
-        voters = member_ids(leader) - learners if leader.replicas else statuses
-        if followers * 2 > len(voters):
-            return leader.replica_id
-    return ""
-
-
-def _create_ignored_directory(directory: Path) -> None:
-    """Keep keys and data out of Git. A directory that has the user's files is left as it is."""
-    directory.mkdir(parents=True, exist_ok=True)
-    if not any(directory.iterdir()):
-        (directory / ".gitignore").write_text("# Created by raftalloc.\n*\n", encoding="utf-8")
-
-
-def _render_config(
-    replicas: int,
-    cluster_id: str,
-    *,
-    any_ports: bool,
-    settings: Mapping[str, Mapping[str, int | str]],
-) -> str:
-    if replicas not in (1, 3, 5):
-        raise ConfigError(f"{replicas} replicas: the cluster size must be 1, 3 or 5")
-    names = list(FIRST_PORTS)
-    if any_ports:
-        free = free_ports(replicas * len(names))
-    else:
-        free = [FIRST_PORTS[name] + row for row in range(replicas) for name in names]
-    lines = ["[cluster]", f'id = "{cluster_id}"', ""]
-    for section, options in {"storage": {"data_dir": "data"}, **settings}.items():
-        lines += [
-            f"[{section}]",
-            *(f"{key} = {json.dumps(value)}" for key, value in options.items()),
-            "",
-        ]
-    for row in range(replicas):
-        lines.append(f"[replicas.n{row + 1}]")
-        lines += [
-            f'{name} = "{HOST}:{free[row * len(names) + column]}"'
-            for column, name in enumerate(names)
-        ]
-        lines.append("")
-    return "\n".join(lines)
-
-
-@dataclass(slots=True)
-class Process:
-    """A process identified by PID and start time, so that a reused PID is never signalled.
-
-    Attributes:
-        started_ticks: Start time in clock ticks.
-        exit_code: Set after exit, and only for a child of this process.
-    """
-
-    pid: int
-    started_ticks: int
-    exit_code: int | None = None
-
-    @classmethod
-    def from_row(cls, row: Mapping[str, int]) -> Process:
-        return cls(int(row["pid"]), int(row["started_ticks"]))
-
-    def to_row(self) -> dict[str, int]:
-        return {"pid": self.pid, "started_ticks": self.started_ticks}
-
-    @classmethod
-    def spawn(cls, module: str, arguments: Sequence[str], log: Path) -> Process:
-        """Run `python -m module arguments...` in a new process group, appending its output to `log`.
-
-        The group shields a replica from Ctrl-C and hangups, so the parent can stop it cleanly. A new
-        session would too, but Linux shares the CPU equally among sessions ("autogroup" in sched(7)).
-        That starves the leader, and lets low-priority workers compete with the other replicas.
-        """
-        log.parent.mkdir(parents=True, exist_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-        pid = os.posix_spawn(
-            sys.executable,
-            [sys.executable, "-m", module, *arguments],
-            os.environ,
-            file_actions=[
-                (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                (os.POSIX_SPAWN_OPEN, 1, str(log), flags, 0o644),
-                (os.POSIX_SPAWN_DUP2, 1, 2),
-            ],
-            setsigdef=_RESET_SIGNALS,
-            setpgroup=0,
-        )
-        return cls(pid, _start_ticks(pid))
-
-    def alive(self) -> bool:
-        """Return whether the process is running, reaping it if it is an exited child."""
-        if self.exit_code is not None:
-            return False
-        try:
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-        except ChildProcessError:  # Started by another CLI invocation.
-            return self.started_ticks != 0 and _start_ticks(self.pid) == self.started_ticks
-        if pid == 0:
-            return True
-        self.exit_code = os.waitstatus_to_exitcode(status)
-        return False
-
-    def send(self, signum: signal.Signals) -> bool:
-        """Send a signal. Return False if the process has already exited."""
-        if not self.alive():
-            return False
-        try:
-            os.kill(self.pid, signum)
-        except ProcessLookupError:
-            return False
-        return True
-
-
-def _start_ticks(pid: int) -> int:
-    from raftalloc.agent.host import process_start_ticks  # Deferred: psutil is slow to import.
-
-    return process_start_ticks(pid)
-
-
-def free_ports(count: int) -> list[int]:
-    """Reserve `count` unused ports.
-
-    To bound the number of open sockets, a reservation is dropped once it is not among the 128 most recent and no
-    server listens on its port.
-
-    Raises:
-        ConfigError: Too few ports are available.
-    """
-    for port in list(_reserved_ports)[:-_RECENT_RESERVATIONS]:
-        if is_port_free(HOST, port):
-            _reserved_ports.pop(port).close()
-    candidates = (_PORTS[next(_port_cursor) % len(_PORTS)] for _ in _PORTS)
-    ports = list(itertools.islice(filter(_reserve_port, candidates), count))
-    if len(ports) < count:
-        raise ConfigError(
-            f"need {count} free ports in {_PORTS[0]}..{_PORTS[-1]}, found {len(ports)};"
-            " stop the servers that use this range"
-        )
-    return ports
-
-
-def _reserve_port(port: int) -> bool:
-    holder = socket.socket()
-    try:
-        # Bind before setting SO_REUSEADDR, so that any other socket on the port makes this fail.
-        holder.bind((HOST, port))
-    except OSError:
-        holder.close()
-        return False
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    _reserved_ports[port] = holder
-    return True
-
-
-@atexit.register
-def _release_ports() -> None:
-    while _reserved_ports:
-        _reserved_ports.popitem()[1].close()
+        config = Path(self.config.path)
+        record = RunFile(config, self.started_data_dir, self._processes, self.card_reporter)
+        record.write(self.directory)

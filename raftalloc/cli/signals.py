@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -37,6 +38,25 @@ def shutdown_event() -> Iterator[Shutdown]:
     finally:
         for signum in SIGNALS:
             loop.remove_signal_handler(signum)
+
+
+@contextmanager
+def deferred_signals() -> Iterator[None]:
+    """Deliver the first SIGINT, SIGTERM or SIGHUP only after the block, unless that raises an error."""
+    received: list[int] = []
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    handlers = {
+        signum: signal.signal(signum, lambda number, _: received.append(number))
+        for signum in (*SIGNALS, signal.SIGHUP)
+        if is_main_thread
+    }
+    try:
+        yield
+    finally:
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
+    if received:
+        signal.raise_signal(received[0])
 
 
 async def run_until_signal(coroutine: Coroutine[Any, Any, T]) -> T | None:

@@ -11,6 +11,7 @@ import re
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 LOCAL_DIRECTORY: Final = "local"
 RUN_FILE: Final = "run.json"
 GENERATED_CONFIG: Final = "group.toml"
+CONFIG_PATH_FILE: Final = "config-path"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class StartedCluster:
         """Read a started cluster. Raises ConfigError, DataDirectoryError or OSError."""
         path = directory / RUN_FILE
         try:
-            config_path = Path(read_small_json(path)["config"])
+            config_path = locate_config(directory, read_small_json(path)["config"])
         except (ValueError, KeyError, TypeError) as error:
             raise DataDirectoryError(
                 f"{path} is damaged ({error}); remove it if none of its replicas are running"
@@ -85,6 +87,28 @@ class StartedCluster:
             return ""
         command = up_command(self.directory)
         return f"the cluster in {self.directory} is stopped; restart it with `{command}`"
+
+
+def locate_config(directory: Path, recorded: str) -> Path:
+    """Return the current path of the configuration that a run file names."""
+    path = Path(recorded)
+    generated = directory.resolve() / GENERATED_CONFIG
+    is_generated = path.name == generated.name and not os.path.exists(directory / CONFIG_PATH_FILE)
+    # Another project may have taken the old path.
+    return generated if is_generated and os.path.exists(generated) else follow_move(directory, path)
+
+
+def follow_move(directory: Path, path: Path) -> Path:
+    """Return a file's new path if it has moved with a cluster's directory or its parent, else `path`."""
+    directory = directory.resolve()
+    vanished = (folder for folder in reversed(path.parents) if not os.path.exists(folder))
+    for old_folder, new_folder in product(vanished, (directory, directory.parent)):
+        moved = new_folder / path.relative_to(old_folder)
+        with suppress(OSError):
+            # Others may be able to write to the parent, as to /tmp.
+            if moved.stat().st_uid == directory.stat().st_uid:
+                return moved
+    return path
 
 
 def create_command(settings: str | Path) -> str:

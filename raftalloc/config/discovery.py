@@ -190,5 +190,6 @@ def _find_in(directory: Path, kind: str) -> FoundCluster:
 
 def _config_path(directory: Path) -> Path:
     if clusters.is_started(directory):
-        return Path(read_small_json(directory / clusters.RUN_FILE)["config"])
+        recorded = read_small_json(directory / clusters.RUN_FILE)["config"]
+        return clusters.locate_config(directory, recorded)
     return directory / clusters.GENERATED_CONFIG

@@ -15,8 +15,9 @@ import pytest
 from typer.testing import CliRunner
 
 from raftalloc import SyncResourceManager
-from raftalloc.cli.local_cluster import LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
+from raftalloc.cli.replicas.ports import free_ports
 from tests.doc_examples import code_blocks, read
 from tests.marks import skip_or_fail
 from tools.support.waiting import WAIT_TIMEOUT_S, until

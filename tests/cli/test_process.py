@@ -2,7 +2,7 @@
 
 import os
 
-from raftalloc.cli.local_cluster import Process
+from raftalloc.cli.replicas.process import Process
 
 
 def test_replica_has_its_own_process_group_but_shares_the_session(tmp_path):

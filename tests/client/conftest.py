@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

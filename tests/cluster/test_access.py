@@ -9,8 +9,9 @@ from typer.testing import CliRunner
 
 from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.api.v1 import access_pb2, admin_pb2, allocator_pb2, events_pb2
-from raftalloc.cli.local_cluster import LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
+from raftalloc.cli.replicas.ports import free_ports
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Forbidden, InvalidRequest, Unauthenticated
 from raftalloc.security.authority import CertificateAuthority

@@ -21,7 +21,8 @@ import psycopg
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.cli.local_cluster import HOST, LocalCluster
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST
 from raftalloc.errors import Forbidden
 from tests.doc_examples import code_blocks, read
 from tests.integrations.export.servers import PASSWORD, Postgres, running

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from tests.doc_examples import read
 from tests.integrations.export.servers import Postgres, running
 

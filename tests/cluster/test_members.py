@@ -11,7 +11,8 @@ import pytest
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
-from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
 from tests.cluster.support import (
     lose_disk_and_replace,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 
 
 def assert_reserved(port):

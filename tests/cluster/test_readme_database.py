@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from tests.doc_examples import code_blocks
 from tests.integrations.export.servers import PASSWORD, Postgres, running
 

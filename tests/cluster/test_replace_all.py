@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftalloc.api.v1 import admin_pb2, events_pb2
-from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
 from raftalloc.web.fleet import check_replicas
 from tests.cluster.support import COMMAND, retry_membership_change, wait_for_members

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 from tests.compat.deployment import Deployment
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 from raftalloc.security.key_files import create_key_file
 from tests.compat.deployment import Deployment
 from tests.compat.surface import differences

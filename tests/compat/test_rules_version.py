@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.server.wiring import components
 from tests.compat.deployment import Deployment

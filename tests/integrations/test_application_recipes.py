@@ -18,7 +18,8 @@ import pytest
 from celery import Celery
 
 from raftalloc import Rejected, SyncResourceManager
-from raftalloc.cli.local_cluster import HOST, LocalCluster
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST
 from tests.integrations.export.servers import Redis, running
 from tests.manager.fleet import list_allocations
 from tools.support.waiting import WAIT_TIMEOUT_S

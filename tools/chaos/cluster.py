@@ -8,7 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.host import process_start_ticks
-from raftalloc.cli.local_cluster import FIRST_PORTS, HOST, LocalCluster, Process, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.generated_config import FIRST_PORTS
+from raftalloc.cli.replicas.ports import HOST, free_ports
+from raftalloc.cli.replicas.process import Process
 from raftalloc.config import load_config
 from raftalloc.runtime.system import SystemClock
 from raftalloc.security.authority import CertificateAuthority

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 
 from raftalloc.cli.commands.demo.workload import HOLD_MS as WORK_MS
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.errors import Unavailable
 from tools.chaos.probe import until_written
 from tools.chaos.report import Round

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raftalloc import RaftallocError, SyncResourceManager
 from raftalloc.cli import main as cli
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.config import discovery
 from raftalloc.errors import Forbidden
 from resource_manager import Priority, ResourceManager, ResourceRequest

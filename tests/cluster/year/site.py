@@ -13,8 +13,8 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
-from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.cli.main import app
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
 from raftalloc.config import load_config
 from raftalloc.runtime.system import SystemClock

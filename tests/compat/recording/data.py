@@ -13,7 +13,7 @@ from base64 import b64encode
 from pathlib import Path
 
 from raftalloc import ResourceManager, TokenUsage
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 from tests.compat.deployment import Deployment
 
 KEY_VARIABLE = "FIXTURE_KEY"

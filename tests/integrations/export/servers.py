@@ -12,7 +12,7 @@ import psutil
 import psycopg
 import redis
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from tests.marks import skip_or_fail
 from tools.bench.peers import postgresql
 from tools.bench.peers import redis as redis_peer

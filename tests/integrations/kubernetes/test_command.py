@@ -6,8 +6,8 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.cli.main import app
+from raftalloc.cli.replicas.ports import HOST, free_ports
 
 
 def invoke(tmp_path, text, *arguments):

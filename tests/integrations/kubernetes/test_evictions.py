@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from raftalloc.integrations.kubernetes.apiserver import api as api_module
 from raftalloc.integrations.kubernetes.apiserver.api import ATTEMPTS_MAX, Api, ApiError
 from raftalloc.integrations.kubernetes.model import naming

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from raftalloc.errors import ConfigError
 from raftalloc.integrations.kubernetes.apiserver.api import Api, ApiError
 from tools.support.kubernetes.pki import create_authority, issue

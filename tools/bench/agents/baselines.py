@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager
 from dataclasses import astuple
 from typing import Final
 
-from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.rpc.channels import SecureChannels
 from raftalloc.security.files import TlsFiles
 from tools.bench.agents.workload import Tally

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.cli.local_cluster import free_ports
+from raftalloc.cli.replicas.ports import free_ports
 from tools.bench.consensus.proposing import CASES, record
 from tools.bench.support.children import Child, ChildFailed
 from tools.support.certificates import Authority

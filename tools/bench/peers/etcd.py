@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from tools.bench.peers.peer import Peer, PeerFailed, Running
 from tools.bench.support.job import AGENTS, QUOTA, nodes
 from tools.chaos import etcd

@@ -13,7 +13,7 @@ import struct
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from tools.bench.peers.peer import START_SECONDS, Peer, PeerFailed, Running, process, program
 from tools.bench.support.job import AGENTS, QUOTA, nodes
 

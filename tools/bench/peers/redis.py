@@ -10,7 +10,7 @@ from collections import deque
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from tools.bench.peers.peer import Peer, PeerFailed, Running, process, program
 from tools.bench.support.job import QUOTA, nodes
 

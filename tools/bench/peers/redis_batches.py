@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from tools.bench.peers.accounts import Accounts
 from tools.bench.peers.peer import PeerFailed
 from tools.bench.peers.redis import Connection, encoded, register, script_hash

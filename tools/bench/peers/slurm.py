@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from tools.bench.peers.peer import Peer, PeerFailed, Running, process, program
 from tools.bench.support.job import nodes
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from raftalloc.cli.local_cluster import HOST
+from raftalloc.cli.replicas.ports import HOST
 from raftalloc.security.contexts import PemReloader
 from raftalloc.security.files import TlsFiles
 from raftalloc.server.transport.descriptors import raise_descriptor_limit

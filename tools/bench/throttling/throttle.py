@@ -8,7 +8,8 @@ from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import free_ports
 from tools.bench.figures import quantiles_ms
 from tools.bench.peers import redis
 from tools.bench.peers.peer import process

@@ -10,7 +10,8 @@ import httpx2
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.security.authority import CertificateAuthority

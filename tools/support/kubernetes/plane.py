@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 import httpx2
 
-from raftalloc.cli.local_cluster import HOST, free_ports
+from raftalloc.cli.replicas.ports import HOST, free_ports
 from tools.support.kubernetes.pki import create_authority, issue
 from tools.support.waiting import WAIT_TIMEOUT_S
 

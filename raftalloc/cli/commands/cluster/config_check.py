@@ -11,7 +11,7 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.cluster.setup import warn
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.connection import TIMEOUT_SECONDS, Connection, Timeout, local_command
-from raftalloc.cli.local_cluster import member_ids
+from raftalloc.cli.replicas.quorum import member_ids
 from raftalloc.config.load import load_config, load_connection
 from raftalloc.errors import ConfigError, RaftallocError
 

@@ -6,7 +6,7 @@ import shlex
 from typing import TYPE_CHECKING
 
 from raftalloc.cli.commands.cluster.status_problems import Problem
-from raftalloc.cli.local_cluster import member_ids
+from raftalloc.cli.replicas.quorum import member_ids
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

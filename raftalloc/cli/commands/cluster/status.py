@@ -11,11 +11,12 @@ import typer
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.cluster.default_role import needs_attention
+from raftalloc.cli.commands.cluster.full_disk import find_full_disks
 from raftalloc.cli.commands.cluster.membership_advice import find_membership_warnings, find_unadded
 from raftalloc.cli.commands.cluster.status_problems import find_problems, find_warnings
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
+from raftalloc.cli.replicas.quorum import find_leader, member_ids
 from raftalloc.client.rpc.channels import Untrusted, WrongName
 from raftalloc.core.model.cluster.restores import BLIND_JUMP
 from raftalloc.errors import (
@@ -111,6 +112,8 @@ def status(
     source = connection.source
     summary = assess_health(statuses)
     problems = list(find_problems(_successful_responses(statuses)))
+    silent = [endpoint for endpoint, each in statuses.items() if isinstance(each, RaftallocError)]
+    problems += find_full_disks(silent)
     warnings = list(find_warnings(_successful_responses(statuses)))
     membership = list(find_membership_warnings(_successful_responses(statuses)))
     if connection.as_json:

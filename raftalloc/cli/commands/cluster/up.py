@@ -18,18 +18,17 @@ from raftalloc.base.installation import require_complete
 from raftalloc.cli import listen_host, output
 from raftalloc.cli.card_reporter import start_reporting
 from raftalloc.cli.commands.cluster import lifecycle
-from raftalloc.cli.commands.cluster.readiness import wait_while_progressing
+from raftalloc.cli.commands.cluster.readiness import check_responding, wait_while_progressing
 from raftalloc.cli.commands.cluster.restart import restart_in_turn
+from raftalloc.cli.commands.cluster.start_checks import check_data_found
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
-from raftalloc.cli.local_cluster import (
-    DEFAULT_DIRECTORY,
-    GroupError,
-    LocalCluster,
-    find_leader,
-)
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster
+from raftalloc.cli.replicas.directory import create_ignored_directory
+from raftalloc.cli.replicas.generated_config import update_include
+from raftalloc.cli.replicas.quorum import find_leader
 from raftalloc.cli.signals import shutdown_event
-from raftalloc.config import load_config
+from raftalloc.config import load_config, load_connection
 from raftalloc.config.clusters import find_local_directory, is_started, started_directories
 from raftalloc.config.discovery import find_cluster
 from raftalloc.config.document import Document
@@ -112,7 +111,7 @@ def up(
         typer.Option(
             "--restart",
             help="Restart the running replicas one at a time, as after an upgrade, while jobs go on. "
-            "Stops at the first that does not return. Implies --detach.",
+            "Checks first that each can open its data. Implies --detach.",
         ),
     ] = False,
 ) -> None:
@@ -131,6 +130,7 @@ def up(
     require_complete("starting a cluster")
     if listen is not None:
         listen_host.check_host(listen)
+    update_include(directory)
     if restart and not (is_started(directory) or LocalCluster.find_stopped(directory)):
         remedy = _suggest_directories("restart") or "omit --restart to create one"
         raise InvalidRequest("restart", f"{directory} holds no cluster", remedy)
@@ -188,12 +188,13 @@ def _find_or_create_cluster(
     if config is not None and not load_config(config, embedded=True).replicas:
         _generate_with_settings(directory, config.resolve(), replicas, any_ports=any_ports)
         config = directory / "group.toml"
-    existing = LocalCluster.find(directory, needs_config=config is None)
+    existing = LocalCluster.find(directory, needs_config=False)
     if existing is not None and existing.running():
         if config is not None and config.resolve() != Path(existing.config.path).resolve():
             raise GroupError(
                 f"{directory} is running with {existing.config.path}; run `raftalloc down` first"
             )
+        existing.config = load_connection(existing.config.path)  # Report a mistake in the file.
         return existing
     if config is not None:
         return LocalCluster.from_config(directory, config)
@@ -234,13 +235,9 @@ def _listen_on(cluster: LocalCluster, host: str) -> LocalCluster:
     return LocalCluster.from_config(cluster.directory, Path(config.path))
 
 
-def _has_data(cluster: LocalCluster) -> bool:
-    return any(Path(cluster.config.data_directory(name)).exists() for name in cluster.replica_ids)
-
-
 def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
     """A file's settings apply only at the first election, so a restart ignores edits to them."""
-    if not _has_data(cluster):
+    if not cluster.has_data:
         return
     settings = load_config(file, {}, embedded=True)
     if settings.quotas or settings.setup:
@@ -250,7 +247,7 @@ def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
 
 async def _check_addition(cluster: LocalCluster, *, register: bool) -> None:
     """Check a cluster that is new or was taken down against the user's other allocators."""
-    is_new = not _has_data(cluster)
+    is_new = not cluster.has_data
     lifecycle.check_ports_unclaimed(cluster, is_new=is_new)
     lifecycle.check_settings_unused(cluster)
     if is_new and register:  # Fail before any data is created.
@@ -291,13 +288,9 @@ async def _run_detached(
 
 
 async def _restart(cluster: LocalCluster, *, register: bool) -> str:
-    """Start the stopped replicas, which the quorum will need, then restart the others. Return the leader."""
     async with cluster.locked():
-        running = cluster.running()
-        await _start(cluster, register=register)
-        leader = await restart_in_turn(cluster, running)
-        await start_reporting(cluster)  # The reporter may have ended with a sole replica.
-    return leader
+        await restart_in_turn(cluster)
+        return await _start(cluster, register=register)
 
 
 async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
@@ -325,13 +318,20 @@ async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: boo
 
 async def _start(cluster: LocalCluster, *, register: bool) -> str:
     """Start the replicas that are not running, and return the leader. A failure undoes the start."""
-    is_new = not _has_data(cluster)
+    is_new = not (cluster.has_data or cluster.running())
     was_started = is_started(cluster.directory)
-    started = cluster.start()
+    create_ignored_directory(cluster.directory)
+    async with cluster.locked():
+        if not all(map(cluster.alive, cluster.replica_ids)):
+            check_data_found(cluster)
+        started = cluster.start()
     try:
         _record(cluster, is_new=is_new)
         if started:  # Stdout is reserved for the result, which may be JSON.
             output.print_line("", note=f"starting {', '.join(started)} ...", error=True)
+        await check_responding(
+            cluster, [each for each in cluster.replica_ids if each not in started]
+        )
         leader = await wait_while_progressing(cluster)
         if not is_new:  # A replica of a new cluster may have yet to learn that it is a member.
             print_replica_warnings(await cluster.statuses(), has_leader=True)
@@ -339,7 +339,7 @@ async def _start(cluster: LocalCluster, *, register: bool) -> str:
         if is_new and "reservations" in cluster.config.setup:
             await _book_reservations(cluster)
         await start_reporting(cluster)
-    except (RaftallocError, asyncio.CancelledError):
+    except (RaftallocError, OSError, asyncio.CancelledError):
         for replica_id in started:
             await cluster.kill(replica_id)
         if not was_started:

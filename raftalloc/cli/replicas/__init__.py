@@ -1,0 +1,1 @@
+"""The parts from which `local_cluster` runs replicas on this machine."""
