@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 BACKOFF_MAX_SECONDS: Final = 5.0
+QUIET_CONFLICTS: Final = 5
+"""This many conflicts in a row are normal among redundant exporters, and are retried at once."""
+CONFLICT_BACKOFF_SECONDS: Final = 0.05
 CLUSTER_ERRORS: Final = (Unavailable, OutcomeUnknown, ReplicaFailed, Compacted)
 """Errors to retry. `Compacted` gets this far only if retention overtakes a step."""
 
@@ -51,7 +54,7 @@ class Progress:
 
 
 CONFLICT: Final = Progress(0, is_current=False)
-"""The result of a step that wrote nothing, because another exporter wrote first."""
+"""The result of a step that must be repeated, because another program wrote first."""
 
 
 class Exporter(Protocol):
@@ -67,16 +70,35 @@ class Exporter(Protocol):
 async def catch_up(exporter: Exporter, report: Callable[[Report], None]) -> Report:
     """Export until the destination is current."""
     while True:
-        # Before Python 3.12, the `wait_for` in database drivers can swallow a cancellation.
-        if (task := asyncio.current_task()) and task.cancelling():
-            raise asyncio.CancelledError
-        progress = await exporter.step()
+        progress = await _commit_step(exporter, report)
         for message in progress.resyncs:
             report(Report("resynchronized", message))
         if progress.error:
             raise progress.error
         if progress.is_current:
             return Report("current", f"current at log index {progress.index}")
+
+
+async def _commit_step(exporter: Exporter, report: Callable[[Report], None]) -> Progress:
+    """Repeat a step until it has no conflict."""
+    conflicts = 0
+    delay = CONFLICT_BACKOFF_SECONDS
+    while True:
+        # Before Python 3.12, the `wait_for` in database drivers can swallow a cancellation.
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise asyncio.CancelledError
+        progress = await exporter.step()
+        if progress is not CONFLICT:
+            return progress
+        if conflicts == QUIET_CONFLICTS:
+            problem = (
+                "repeated write conflicts: another exporter or program keeps changing the export"
+            )
+            report(Report("retrying", f"{problem}; retrying"))
+        if conflicts >= QUIET_CONFLICTS:
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, BACKOFF_MAX_SECONDS)
+        conflicts += 1
 
 
 async def follow(exporter: Exporter, interval: float, report: Callable[[Report], None]) -> None:
@@ -88,9 +110,16 @@ async def follow(exporter: Exporter, interval: float, report: Callable[[Report],
     """
     last: Report | None = None
     delay = interval
+
+    def relay(news: Report) -> None:
+        nonlocal last
+        if news.status == "retrying":  # The recovery is then reported too.
+            last = news
+        report(news)
+
     while True:
         try:
-            result = await catch_up(exporter, report)
+            result = await catch_up(exporter, relay)
         except (DestinationUnavailable, *CLUSTER_ERRORS) as error:
             source = "" if isinstance(error, DestinationUnavailable) else "cluster: "
             result = Report("retrying", f"{source}{error}; retrying")

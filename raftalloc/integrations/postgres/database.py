@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 from psycopg.rows import DictRow, dict_row
 
 from raftalloc.errors import InvalidRequest
@@ -27,6 +27,7 @@ _REFUSED_LOGIN: Final = re.compile(
     r"|permission denied for database|not permitted to log in|invalid \w+ value"
 )
 """Errors during connection have no SQLSTATE. Any that are not recognized here are retried."""
+_READ_ONLY: Final = "session is read-only"
 _RETRIED_ERRORS: Final = (
     psycopg.OperationalError,
     psycopg.InterfaceError,
@@ -38,6 +39,7 @@ _NUL: Final = re.compile(r"(?<!\\)((?:\\\\)*)\\u0000")
 """An escaped NUL in JSON. PostgreSQL cannot store that character."""
 _SETTINGS: Final = """
     SELECT set_config('search_path', quote_ident(%s), true),
+           set_config('DateStyle', 'ISO', true), -- The driver parses no other style.
            set_config('idle_in_transaction_session_timeout', %s, true)
 """
 
@@ -110,18 +112,53 @@ class Database:
             options: dict[str, Any] = {
                 "fallback_application_name": "raftalloc export",
                 "connect_timeout": max(2, int(self._timeout)),
-                "target_session_attrs": os.environ.get("PGTARGETSESSIONATTRS", "read-write"),
                 **self._options,
                 "client_encoding": "UTF8",
             }
-            self._connection = await psycopg.AsyncConnection.connect(
-                autocommit=True, prepare_threshold=None, row_factory=dict_row, **options
-            )
+            if "target_session_attrs" in options or "PGTARGETSESSIONATTRS" in os.environ:
+                self._connection = await _open(options)
+            else:
+                self._connection = await self._find_writable(options)
             encoding = self._connection.info.parameter_status("server_encoding")
             if encoding not in ("UTF8", "SQL_ASCII"):
                 problem = f"the database's encoding, {encoding}, cannot store every name"
                 raise InvalidRequest("DSN", problem, "use a database with ENCODING 'UTF8'")
         return self._connection
+
+    async def _find_writable(self, options: dict[str, Any]) -> psycopg.AsyncConnection[DictRow]:
+        """Let libpq choose a host, since only it reads service files. If it errs, query each host.
+
+        libpq trusts a flag that is sent at login, which PgBouncer caches across a failover.
+        """
+        failure = psycopg.OperationalError(_READ_ONLY)
+        try:
+            if found := await self._open_if_writable(
+                options | {"target_session_attrs": "read-write"}
+            ):
+                return found
+        except psycopg.OperationalError as error:
+            if _READ_ONLY not in str(error):
+                raise
+            failure = error
+        for attempt in await conninfo_attempts_async(options):
+            with suppress(psycopg.OperationalError, TimeoutError):
+                if found := await self._open_if_writable(attempt):
+                    return found
+        raise failure
+
+    async def _open_if_writable(
+        self, options: Mapping[str, Any]
+    ) -> psycopg.AsyncConnection[DictRow] | None:
+        async with AsyncExitStack() as cleanup:
+            connection = await _open(options)
+            cleanup.push_async_callback(connection.close)
+            (row,) = await Transaction(connection, self._timeout).execute(
+                "SHOW transaction_read_only"
+            )
+            if row["transaction_read_only"] == "on":
+                return None
+            cleanup.pop_all()
+            return connection
 
     def _convert(self, error: psycopg.Error | TimeoutError) -> Exception:
         if isinstance(error, TimeoutError):
@@ -137,6 +174,12 @@ class Database:
             "the user must own the schema or be able to create it, and its tables must be unchanged"
         )
         return InvalidRequest("DSN", message, remedy)
+
+
+async def _open(options: Mapping[str, Any]) -> psycopg.AsyncConnection[DictRow]:
+    return await psycopg.AsyncConnection.connect(
+        autocommit=True, prepare_threshold=None, row_factory=dict_row, **options
+    )
 
 
 def _parse_dsn(dsn: str) -> dict[str, str]:

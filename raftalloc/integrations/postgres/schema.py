@@ -197,6 +197,10 @@ CREATE TABLE cost_api (
 DEFINITION: Final = _FIRST_DEFINITION + _COST_DEFINITION
 TABLES: Final = frozenset(re.findall(r"CREATE TABLE (\w+)", DEFINITION))
 _FIRST_TABLES: Final = frozenset(re.findall(r"CREATE TABLE (\w+)", _FIRST_DEFINITION))
+_LACKS_USAGE: Final = """
+    SELECT quote_ident(current_user) AS role, quote_ident(nspname) AS schema FROM pg_namespace
+    WHERE nspname = %s AND NOT has_schema_privilege(oid, 'USAGE')
+"""
 _EXISTING: Final = """
     SELECT relname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname = ANY(%s)
@@ -205,6 +209,7 @@ _EXISTING: Final = """
 
 async def ensure_tables(transaction: Transaction, schema: str) -> None:
     """Create the tables of a new or an older export. Raises `InvalidRequest` if others are missing."""
+    await _check_usage(transaction, schema)
     existing = await _find_tables(transaction, schema)
     if existing != TABLES:
         await transaction.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", schema)
@@ -223,6 +228,16 @@ async def ensure_tables(transaction: Transaction, schema: str) -> None:
             f"but not {', '.join(sorted(TABLES - existing))}"
         )
         raise InvalidRequest("schema", problem, OTHER_SCHEMA)
+
+
+async def _check_usage(transaction: Transaction, schema: str) -> None:
+    """Require USAGE, without which PostgreSQL skips the schema and calls its tables missing."""
+    for row in await transaction.execute(_LACKS_USAGE, schema):
+        problem = f"the role {row['role']} lacks the USAGE privilege on {schema}"
+        remedy = (
+            f"as its owner, run `GRANT USAGE, CREATE ON SCHEMA {row['schema']} TO {row['role']}`"
+        )
+        raise InvalidRequest("schema", problem, remedy)
 
 
 async def _find_tables(transaction: Transaction, schema: str) -> set[str]:

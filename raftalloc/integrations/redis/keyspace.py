@@ -41,7 +41,7 @@ OTHER_PREFIX: Final = "choose another --prefix or database"
 
 
 class WriteConflict(Exception):
-    """The status changed, or the connection broke, since the status was read."""
+    """The status changed, or the stream was deleted or created, since the status was read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,11 @@ class Transaction:
     async def commit(self, update: Update) -> None:
         pipeline: Any = self._pipeline  # The driver's annotations do not fit a pipeline.
         keys = self._keys
+        stream_type = "stream" if self.has_stream else "none"
+        if await pipeline.type(keys["events"]) != stream_type:
+            raise WriteConflict
         pipeline.multi()
+        pipeline.type(keys["events"])
         pipeline.delete(keys["pools"], keys["quotas"], keys["fresh"])
         for key, documents in (("pools", update.pools), ("quotas", update.quotas)):
             if documents:
@@ -84,7 +88,11 @@ class Transaction:
         pipeline.hset(keys["status"], mapping=update.status)
         if update.fresh_ms > 0:
             pipeline.set(keys["fresh"], update.status["index"], px=update.fresh_ms)
-        await pipeline.execute()
+        type_at_commit, *_ = await pipeline.execute()
+        if self.has_stream and type_at_commit != stream_type:
+            # XADD has hidden a deletion just after the check. Without a cursor, the next step rebuilds.
+            await pipeline.hset(keys["status"], "events_index", 0).execute()
+            raise WriteConflict
 
 
 class Keyspace:
@@ -108,7 +116,8 @@ class Keyspace:
         """Start a transaction. A flush also makes it fail with `WriteConflict`."""
         try:
             async with self._redis.pipeline() as pipeline:
-                await pipeline.watch(self._keys["status"], self._keys["events"])
+                # The stream is not watched, because its consumers may delete entries all the time.
+                await pipeline.watch(self._keys["status"])
                 types = await self._check_types(pipeline)
                 status = await pipeline.hgetall(self._keys["status"])  # type: ignore[misc]
                 yield Transaction(status, types["events"] != "none", pipeline, self._keys)

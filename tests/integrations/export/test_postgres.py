@@ -398,6 +398,36 @@ def test_a_blocked_statement_times_out(run, tmp_path, postgres):
     run(scenario())
 
 
+@pytest.mark.parametrize("style", ["German", "SQL, DMY", "Postgres"])
+def test_the_date_style_does_not_matter(run, tmp_path, postgres, monkeypatch, style):
+    async def scenario():
+        async with replica(tmp_path) as client:
+            await register(client)
+            for _ in range(2):
+                await allocate(client)
+                await export(postgres_exporter(client, postgres))
+            await check_allocations(client, postgres)
+
+    monkeypatch.setenv("PGDATESTYLE", style)
+    run(scenario())
+
+
+def test_a_missing_usage_privilege_is_named_with_a_remedy_that_works(run, tmp_path, postgres):
+    async def scenario():
+        async with replica(tmp_path) as client:
+            for change in (
+                "CREATE SCHEMA raftalloc",
+                "REVOKE USAGE ON SCHEMA raftalloc FROM exporter",
+            ):
+                postgres.query(change)
+                with pytest.raises(InvalidRequest, match="exporter lacks the USAGE") as caught:
+                    await export(postgres_exporter(client, postgres))
+                postgres.query(str(caught.value).split("`")[1])
+                await export(postgres_exporter(client, postgres))
+
+    run(scenario())
+
+
 def test_a_database_that_cannot_store_every_name_is_refused(run, postgres):
     postgres.query("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
     url = postgres.url.removesuffix("postgres") + "latin"

@@ -5,6 +5,7 @@ import json
 import shutil
 
 import pytest
+from redis.asyncio.client import Pipeline
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.export import log
@@ -131,6 +132,57 @@ def test_a_flush_during_a_step_leaves_no_partial_export(run, tmp_path, redis, mo
                 assert await exporter.step() is CONFLICT
             assert redis.client.keys() == []
             await export(exporter)
+            await check_stream(client, redis)
+
+    run(scenario())
+
+
+def interfere(patch, owner, method, action):
+    """Run `action` before each call of a method."""
+    original = getattr(owner, method)
+
+    def call(*arguments):
+        action()
+        return original(*arguments)
+
+    patch.setattr(owner, method, call)
+
+
+def test_a_consumer_that_deletes_entries_causes_no_conflict(run, tmp_path, redis, monkeypatch):
+    def consume():
+        for entry_id, fields in redis.client.xrange("raftalloc:events"):
+            consumed.append(fields)
+            redis.client.xdel("raftalloc:events", entry_id)
+
+    async def scenario():
+        async with replica(tmp_path) as client:
+            await register(client)
+            exporter = redis_exporter(client, redis)
+            for _ in range(3):
+                await allocate(client)
+                assert await exporter.step() is not CONFLICT
+            consume()
+            assert await export(exporter) == []
+            assert positions(consumed) == [(e.index, e.sequence) for e in await read_log(client)]
+
+    consumed = []
+    interfere(monkeypatch, Pipeline, "multi", consume)
+    run(scenario())
+
+
+@pytest.mark.parametrize("moment", [(redis_module.Transaction, "commit"), (Pipeline, "multi")])
+def test_a_stream_that_is_deleted_during_a_step_is_rebuilt(run, tmp_path, redis, moment):
+    async def scenario():
+        async with replica(tmp_path) as client:
+            await register(client)
+            exporter = redis_exporter(client, redis)
+            await exporter.step()
+            await allocate(client)
+            with pytest.MonkeyPatch.context() as patch:
+                interfere(patch, *moment, lambda: redis.client.delete("raftalloc:events"))
+                assert await exporter.step() is CONFLICT
+            await export(exporter)
+            assert redis.events()[0]["reason"] == "EMPTY"
             await check_stream(client, redis)
 
     run(scenario())
