@@ -171,7 +171,7 @@ class World:
             slowdowns = Slowdowns(self, RandomSource(self.seed, "slowdowns"), self._disks)
             nemeses.append(self.loop.create_task(slowdowns.run(names), name="slowdowns"))
         if plan.names == (kinds.BLOCKED_API,):
-            witness = LeaseWitness(self, follows_leader=True)
+            witness = LeaseWitness(self)
             tasks.append(self.loop.create_task(witness.run(), name="witness"))
         if kinds.STALL in plan.names:
             witness = LeaseWitness(self)

@@ -50,7 +50,7 @@ BY_SEED = {
 STARTS = {
     "notice-dropped": 2,
     "stall-ignored": 3,
-    "stalled-time-published": 3,
+    "stalled-time-published": 9,
     "budget-holds-ignored": 5,
     "no-election-restriction": 3,
     "no-snapshots-sent": 1,

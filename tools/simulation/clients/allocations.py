@@ -44,7 +44,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     PlacementSpec,
     Spread,
 )
-from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
+from raftalloc.errors import NotLeader, OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 from raftalloc.server.rpc import Call
 from tools.simulation.rng import RandomSource
 
@@ -143,30 +143,31 @@ class Caller:
             assert outcome.rejection.code == KEY_EXPIRED
         self._session, self._sequence = outcome.subject, 0
 
-    def follow_leader(self) -> None:
-        """Send the next attempt to the leader, like a client that has its address from an earlier call."""
-        for name, process in self._world.processes.items():
-            if process.raft.is_leader:
-                self._target = name
+    def _retry_target(self, leader_hint: str) -> str:
+        """Ignore the hint, so that followers and deposed leaders get calls too."""
+        return self._rng.choice(self._world.ids)
 
     async def submit(self, command: Command, origin: Origin) -> Outcome:
         """Retry the command with the same origin until a replica returns its outcome."""
         while True:
+            leader_hint = ""
             try:
                 result = await self._attempt(CommandEnvelope(command, origin))
             except Overloaded:
                 self._world.count("overloaded")
             except OutcomeUnknown:
                 self._world.count("unknown")
-            except RaftallocError:
+            except RaftallocError as error:
                 self._world.count("refused")
+                if isinstance(error, NotLeader):
+                    leader_hint = error.leader
             else:
                 outcome = result.outcomes[0]
                 self._world.on_response(origin, result, outcome)
                 self._world.count("answered")
                 self._now_ms = result.at_ms
                 return outcome
-            self._target = self._rng.choice(self._world.ids)
+            self._target = self._retry_target(leader_hint)
             await self._world.sleep(self._rng.uniform(0.02, 0.2))
 
     async def _attempt(self, envelope: CommandEnvelope) -> ProposalResult:

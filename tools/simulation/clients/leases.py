@@ -34,12 +34,26 @@ _KIND: Final = "network"
 """No other client requests it, so nothing preempts these allocations."""
 
 
+class _DirectCaller(Caller):
+    """Knows the leader from earlier calls and follows redirects, like the Python client.
+
+    Simulated followers do not forward calls, so random attempts can miss the leader for a whole lease.
+    """
+
+    def __init__(self, world: World, rng: RandomSource) -> None:
+        super().__init__(world, rng, NAME, 1.0)
+        for name, process in world.processes.items():
+            if process.raft.is_leader:
+                self._target = name
+
+    def _retry_target(self, leader_hint: str) -> str:
+        return leader_hint or super()._retry_target(leader_hint)
+
+
 class LeaseWitness:
     """Reports the violation `lease` for a lease that ends too early or too late."""
 
-    def __init__(self, world: World, *, follows_leader: bool = False) -> None:
-        """Without `follows_leader`, each call tries random replicas, so a renewal can be a second late."""
-        self._follows_leader = follows_leader
+    def __init__(self, world: World) -> None:
         self._world = world
         self._numbers = itertools.count()
         self.is_ready = asyncio.Event()
@@ -92,9 +106,7 @@ class LeaseWitness:
 
     async def _submit(self, command: Command) -> Outcome:
         key = f"{NAME}{next(self._numbers):025d}"
-        caller = Caller(self._world, RandomSource(self._world.seed, key), NAME, 1.0)
-        if self._follows_leader:
-            caller.follow_leader()
+        caller = _DirectCaller(self._world, RandomSource(self._world.seed, key))
         return await caller.submit(command, Origin(key=key))
 
 
