@@ -27,6 +27,7 @@ FLUSH_SECONDS_MAX: Final = 0.5
 _OTLP_EXPORTERS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
 
 _log = logging.getLogger(__name__)
+_exporter_log = logging.getLogger("opentelemetry.exporter")
 
 
 def build_provider(service: str, instance: str) -> TracerProvider:
@@ -39,7 +40,7 @@ def build_provider(service: str, instance: str) -> TracerProvider:
     monitor = _FailureMonitor()
     for exporter in exporters:
         provider.add_span_processor(BatchSpanProcessor(_MonitoredExporter(exporter, monitor)))
-    logging.getLogger("opentelemetry.exporter").addHandler(monitor)
+    _exporter_log.addHandler(monitor)
     _flush_at_exit(provider, monitor)
     return provider
 
@@ -77,14 +78,18 @@ class _FailureMonitor(logging.Handler):
 
 
 class _MonitoredExporter(SpanExporter):
-    """Tells the monitor when the collector has recovered."""
+    """Tells the monitor when the collector has failed or recovered."""
 
     def __init__(self, inner: SpanExporter, monitor: _FailureMonitor) -> None:
         self._inner = inner
         self._monitor = monitor
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        result = self._inner.export(spans)
+        try:
+            result = self._inner.export(spans)
+        except OSError as error:  # Older HTTP exporters raise it, and the SDK prints a traceback.
+            _exporter_log.warning("%s", error)
+            return SpanExportResult.FAILURE
         if result is SpanExportResult.SUCCESS:
             self._monitor.stop_waiting.clear()
         return result

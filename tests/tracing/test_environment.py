@@ -122,6 +122,16 @@ def test_exit_does_not_wait_for_a_collector_that_is_down(port, protocol):
     assert done.stderr.count("could not export spans") == 1
 
 
+def test_an_exporter_that_raises_gives_one_line(port):
+    """Older HTTP exporters do so, such as that of OpenTelemetry 1.39."""
+    program = (
+        "from unittest.mock import Mock; from raftalloc.tracing import export\n"
+        "export._load_exporter = lambda _: Mock(export=Mock(side_effect=OSError('refused')))"
+    )
+    done = execute(program + ONE_SPAN.format(flush=3600), **endpoint(port))
+    assert done.stderr == "could not export spans: refused\n"
+
+
 @pytest.mark.slow
 def test_a_hung_collector_blocks_neither_calls_nor_exit(tmp_path, port):
     port.listen()
