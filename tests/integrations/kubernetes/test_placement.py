@@ -170,6 +170,38 @@ def test_edits_and_resizes_do_not_escape_the_quota(site):
     assert site.states() == [("group", LIVE), ("next", WAITING), ("single", LIVE)]
 
 
+def test_a_resize_into_another_clients_capacity_evicts_only_once_applied(site):
+    def report(cpu):
+        statuses = [{"name": "main", "resources": container(cpu=cpu)["resources"]}]
+        site.plane.patch(
+            f"{site.path}/pods/grown/status", {"status": {"containerStatuses": statuses}}
+        )
+
+    site.add_node({"pool": "resize"})
+    site.add_pod("grown", 2)
+    site.add_pod("neighbour", 4)
+    site.await_agreement(2)
+    report(cpu=2)
+    cli(site.system, "submit cpu=1 --agent bystander_1 -c pool=resize --duration 1h")
+    site.plane.patch(f"{site.path}/pods/grown/resize", {"spec": {"containers": [container(cpu=6)]}})
+    site.await_event("grown", "ResizeRejected")
+    assert not site.is_deleting("grown")
+    assert not site.events("grown", "Overcommitted")
+    report(cpu=6)
+    assert "cannot follow" in site.await_event("grown", "Evicted")
+
+
+@pytest.mark.parametrize("resource", ["nvidia.com/gpu", "example.com/fpga"])
+def test_a_resource_without_a_device_plugin_is_named(site, resource):
+    site.add_node()
+    site.add_pod("train", containers=[container(**{resource: 1})])
+    message = site.await_event("train", "Rejected")
+    assert f"no node advertises {resource}; a device plugin is needed" in message
+    assert "DRA" in message
+    node = site.add_node(**{resource: 1})
+    assert site.await_node("train") == node
+
+
 def test_mig_devices_count_as_gpus_and_a_missing_gate_is_reported(site):
     mig = {"nvidia.com/mig-1g.5gb": 4}
     site.add_node(**mig)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
@@ -86,7 +87,20 @@ def _find_proxy(server: str) -> str | None:
     """Read the proxy variables once. aiohttp would read them, and ~/.netrc, for every request."""
     url = urlsplit(server)
     proxies = getproxies()
-    return None if proxy_bypass(url.netloc) else proxies.get(url.scheme) or proxies.get("all")
+    exemptions = (entry.strip().lower() for entry in proxies.get("no", "").split(","))
+    if proxy_bypass(url.netloc) or any(_covers(each, url.hostname or "") for each in exemptions):
+        return None
+    return proxies.get(url.scheme) or proxies.get("all")
+
+
+def _covers(exemption: str, host: str) -> bool:
+    """Match the `NO_PROXY` entries that kubectl accepts and urllib does not: wildcards and networks."""
+    if exemption == "*" or exemption.startswith("*."):
+        return host.endswith(exemption[1:])
+    try:
+        return ip_address(host) in ip_network(exemption, strict=False)
+    except ValueError:
+        return False
 
 
 @contextmanager

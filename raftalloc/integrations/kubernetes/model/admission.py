@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.integrations.kubernetes.model.node_filter import Requirement
-from raftalloc.integrations.kubernetes.model.pods import effective_requests
+from raftalloc.integrations.kubernetes.model.pod_requests import effective_requests
 from raftalloc.integrations.kubernetes.model.quantities import parse_resource_list
 
 if TYPE_CHECKING:

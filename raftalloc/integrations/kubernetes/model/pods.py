@@ -13,7 +13,6 @@ are granted together. Annotations request the resources of providers, such as an
 from __future__ import annotations
 
 import re
-from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -25,10 +24,10 @@ from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import membership, naming, placement_rules
 from raftalloc.integrations.kubernetes.model.node_filter import parse_selector, parse_tolerations
+from raftalloc.integrations.kubernetes.model.pod_requests import actual_requests, effective_requests
 from raftalloc.integrations.kubernetes.model.quantities import (
     GPU_RESOURCES,
     POD_SLOTS,
-    parse_resource_list,
     rounding_bytes,
     to_amounts,
 )
@@ -132,6 +131,7 @@ class Pod:
         owner: The UID of the controlling object, such as a Job, or "".
         index: Its completion index in an Indexed Job, or "".
         resources: The effective requests and annotated amounts, by kind.
+        actual: The amounts by kind that the kubelet reports for a managed pod, or None.
         rounding: The bytes by which its memory and its disk were rounded up.
         problem: The error in an annotation, or "".
         gated: Its requirements while it has the controller's gate, and otherwise None.
@@ -163,6 +163,7 @@ class Pod:
     index: str
     node: str
     resources: Mapping[str, int]
+    actual: Mapping[str, int] | None
     rounding: tuple[int, ...]
     problem: str
     gated: Gated | None
@@ -264,6 +265,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         return None
     requests = {**effective_requests(spec, status), "pods": 1000}  # One pod slot, in thousandths.
     resources = to_amounts(requests)
+    actual = actual_requests(spec, status) if allocation_id else None
     group_size = 0
     duration_ms = 0
     problem = ""
@@ -298,6 +300,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         index=annotations.get("batch.kubernetes.io/job-completion-index", ""),
         node=node,
         resources=resources,
+        actual=None if actual is None else to_amounts(actual),
         rounding=rounding_bytes(requests),
         problem=problem,
         gated=gated,
@@ -382,49 +385,6 @@ def _asks_for_raftalloc(metadata: Object) -> bool:
         return True
     keys = metadata.get("annotations", ())
     return any(key.startswith(naming.DOMAIN) and key not in _OTHER_ANNOTATIONS for key in keys)
-
-
-def effective_requests(spec: Object, status: Object) -> Counter[str]:
-    """Return a pod's requests in thousandths, as `PodRequests` in kube-scheduler computes them."""
-    statuses = (*status.get("containerStatuses", ()), *status.get("initContainerStatuses", ()))
-    # During a resize in place, a container may still have more than its spec asks for.
-    actual = {
-        container["name"]: _requests(container)
-        for container in statuses
-        if "resources" in container
-    }
-    conditions = {
-        condition["type"]: condition.get("reason") for condition in status.get("conditions", ())
-    }
-
-    def current(container: Object) -> Counter[str]:
-        wanted = _requests(container)
-        used = actual.get(container["name"])
-        if used is None:
-            return wanted
-        if conditions.get("PodResizePending") == "Infeasible":
-            return used
-        return wanted | used  # The larger amount of each resource.
-
-    # Sidecars run until the pod ends. Other init containers run one at a time, beside earlier sidecars.
-    # For each resource, `|` takes the larger amount and `+` the sum.
-    running: Counter[str] = Counter()
-    init_peak: Counter[str] = Counter()
-    for container in spec.get("initContainers", ()):
-        if container.get("restartPolicy") == "Always":
-            running += current(container)
-        else:
-            init_peak |= running + _requests(container)
-    for container in spec["containers"]:
-        running += current(container)
-    total = Counter(
-        {**(running | init_peak), **_requests(spec)}
-    )  # Pod-level requests take precedence.
-    return total + parse_resource_list(spec.get("overhead"))
-
-
-def _requests(holder: Object) -> Counter[str]:
-    return parse_resource_list(holder.get("resources", {}).get("requests"))
 
 
 def is_provided(kind: str) -> bool:

@@ -96,6 +96,22 @@ def find_unmatched_selector(pods: Sequence[Pod], nodes: Collection[Node]) -> str
     return ""
 
 
+def find_unadvertised_resource(pods: Sequence[Pod], nodes: Collection[Node]) -> str:
+    """Describe the pods' first extended resource that none of their nodes has, or return ""."""
+    needs = dict.fromkeys(
+        (name, requirements(pod).selector) for pod in pods for name in pod.requests if "/" in name
+    )
+    for name, selector in needs if nodes else ():
+        advertisers = [node for node in nodes if node.offers.get(name)]
+        if not any(selector.matches(node.labels) for node in advertisers):
+            scope = " among those that the pod selects" if advertisers else ""
+            return (
+                f"no node advertises {name}{scope}; a device plugin is needed, "
+                "because devices from dynamic resource allocation (DRA) are not counted"
+            )
+    return ""
+
+
 def _describe_requirement(requirement: Requirement, candidates: Collection[Node]) -> str:
     key, operator, values = requirement
     wanted = f"{key} {operator} {','.join(values)}".rstrip()

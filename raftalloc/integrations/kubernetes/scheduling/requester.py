@@ -40,7 +40,10 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     for_each,
     monotonic,
 )
-from raftalloc.integrations.kubernetes.scheduling.causes import find_unmatched_selector
+from raftalloc.integrations.kubernetes.scheduling.causes import (
+    find_unadvertised_resource,
+    find_unmatched_selector,
+)
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
@@ -207,9 +210,13 @@ class Requester:
         if response.HasField("rejected"):
             rejection = response.rejected
             message = f"{rejection.message}; {rejection.remedy}"
-            if rejection.code == rejections.UNSATISFIABLE:
+            if rejection.code in (rejections.UNSATISFIABLE, rejections.UNKNOWN_KIND):
                 nodes = self._view.nodes.items.values()
-                message = find_unmatched_selector(demand.pods, nodes) or message
+                message = (
+                    find_unmatched_selector(demand.pods, nodes)
+                    or find_unadvertised_resource(demand.pods, nodes)
+                    or message
+                )
             self._on_rejected(agent, demand, message, rejection.code)
             return []
         self.actions["requested"] += 1

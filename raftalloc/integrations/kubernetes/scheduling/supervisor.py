@@ -1,7 +1,8 @@
 """Keep an ungated pod in step with its allocation.
 
 Invariant: an allocation is charged for the node and size that its pod really has. Where the two
-differ, the allocation follows the pod, and the pod is evicted only if that is impossible.
+differ, the allocation follows the pod, and the pod is evicted only if that is impossible. A resize that
+the kubelet has not applied yet is charged if possible, but never causes an eviction.
 
     The pod is bound to another node       move the allocation there
     The pod was resized in place           resize the allocation
@@ -69,6 +70,7 @@ UNSCHEDULABLE_SECONDS: Final = 1.0
 """An unschedulable pod keeps its node this long, since kube-scheduler's cache may be behind."""
 _CONFIRM_SECONDS: Final = 0.5
 _AVOIDED_MAX: Final = 64
+_RESIZABLE_KINDS: Final = ("cpu", "memory")
 _NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
 """The rejections of a move that lead to an eviction if they persist. Any other is only retried."""
 _log = get_logger(__name__)
@@ -237,7 +239,7 @@ class Supervisor:
         # This serves a move and a rejected resize. An allocation from a reservation cannot be resized
         # by a move, and None keeps its amounts.
         leaves_reservation = allocation.reservation_id and pod.node != allocation.node_id
-        amounts = None if leaves_reservation else pod.node_resources
+        amounts = None if leaves_reservation else _amounts_in_use(pod, allocation)
         try:
             await rebind(self._view, allocation, pod.node or allocation.node_id, amounts)
         except (InvalidRequest, Rejected) as error:
@@ -352,20 +354,31 @@ class Supervisor:
         try:
             await self._view.client.allocator.resize(request)
         except (InvalidRequest, Rejected) as error:
-            # Kubernetes has already resized the containers, so charge them despite the rejection.
+            # raftalloc cannot stop a resize of containers, so charge it despite the rejection.
             has_resized_containers = granted != provider_amounts | pod.node_resources
             if has_resized_containers and not self._view.pins_pods:
-                message = f"The resized pod is charged, although it would not be admitted: {error}"
-                # A constant topic keeps the changing amounts in the message from making new events.
-                self._recorder.record(
-                    pod.reference, "Overcommitted", message, warning=True, topic="-"
-                )
-                return await self._follow(pod, allocation)
+                if await self._overcommit(pod, allocation, str(error)):
+                    return None
+                if granted != provider_amounts | _amounts_in_use(pod, allocation):
+                    return await self._follow(pod, allocation)
             message = f"Allocation {allocation.id} cannot be resized to match the pod: {error}"
             self._recorder.record(pod.reference, "ResizeRejected", message, warning=True, topic="-")
             return RESIZE_RETRY_SECONDS
         self._actions["resized"] += 1
         return None
+
+    async def _overcommit(self, pod: Pod, allocation: Allocation, rejection: str) -> bool:
+        """Charge a pod's requests beyond its quota or node. Return whether that was possible."""
+        try:
+            await rebind(self._view, allocation, allocation.node_id, pod.node_resources)
+        except (InvalidRequest, Rejected):
+            return False
+        self._rejected_since.pop(pod.uid, None)
+        self._actions["rebound"] += 1
+        message = f"The resized pod is charged, although it would not be admitted: {rejection}"
+        # A constant topic keeps the changing amounts in the message from making new events.
+        self._recorder.record(pod.reference, "Overcommitted", message, warning=True, topic="-")
+        return True
 
     async def _await_node(self, pod: Pod, allocation: Allocation) -> float | None:
         """Wait for kube-scheduler to bind a pod, and free the granted node after the timeout."""
@@ -409,3 +422,16 @@ class Supervisor:
         self._actions[action] += 1
         self._recorder.record(pod.reference, reason, message, warning=True)
         _log.info("pod ended", pod=f"{pod.namespace}/{pod.name}", reason=reason, detail=message)
+
+
+def _amounts_in_use(pod: Pod, allocation: Allocation) -> dict[str, int]:
+    """Return a pod's node amounts, without growth that is neither applied nor charged to its node."""
+    is_moving = pod.node not in ("", allocation.node_id)
+    if is_moving and pod.actual is None:
+        return pod.node_resources  # It starts there with these.
+    amounts = Counter(pod.node_resources)
+    actual = Counter(pod.actual)
+    for kind in _RESIZABLE_KINDS:
+        charged = 0 if is_moving else allocation.resources.get(kind, 0)
+        amounts[kind] = min(amounts[kind], max(actual[kind], charged))
+    return dict(+amounts)
