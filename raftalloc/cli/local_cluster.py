@@ -278,9 +278,11 @@ class LocalCluster:
             return
         self.started_data_dir = recorded.data_dir
         for replica_id, process in recorded.replicas.items():
-            if not self.alive(replica_id) and process.pid != self.pid(replica_id):
+            # After a reboot, a child of this process may get the PID of an exited one.
+            is_relevant = replica_id in self._processes or process.alive()
+            if is_relevant and not self.alive(replica_id) and process.pid != self.pid(replica_id):
                 self._processes[replica_id] = process
-        if not (self.card_reporter and self.card_reporter.alive()):
+        if recorded.card_reporter and recorded.card_reporter.alive():
             self.card_reporter = recorded.card_reporter
 
     def record_for_user(self) -> bool:

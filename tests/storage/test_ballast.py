@@ -8,8 +8,10 @@ import pytest
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.runtime.system import SystemDisk
 from raftalloc.server.wiring.ballasted_log import BallastedLogDisk
+from raftalloc.server.wiring.context import system_ports
 from raftalloc.storage.ballast import Ballast, BallastKeeper
 from raftalloc.storage.disk_space import DiskSpaceMeter
+from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from tools.support.volumes import MIB, leave_free
 
@@ -83,3 +85,15 @@ def test_failed_sync_is_not_retried(run, tmp_path, monkeypatch):
     with pytest.raises(OSError, match="fdatasync"):
         run(store.append(1, b"block", []))
     assert db.write.call_count == 1
+
+
+@pytest.mark.slow
+def test_store_process_releases_the_ballast(run, volume, ballast):
+    async def scenario():
+        store = await open_process_store(system_ports().spawn, f"{volume}/events", ballast=ballast)
+        leave_free(volume, 0)
+        await store.append(1, bytes(10_000), [])
+        assert await store.read(1, 1) == [(1, bytes(10_000))]
+        await store.close()
+
+    run(scenario())

@@ -8,10 +8,22 @@ from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.runtime.system import SystemDisk
-from raftalloc.storage.directory import JOURNAL, LOCK, check_directory
+from raftalloc.storage.directory import IDENTITY, JOURNAL, LOCK, check_directory
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftalloc.config import Config
+
+
+def holds_data(directory: Path) -> bool:
+    return (directory / IDENTITY).exists()
+
+
+def find_locked(open_files: Iterable[str]) -> Path | None:
+    """Return the data directory whose lock is among a process's open files."""
+    locked = (path.parent for path in map(Path, open_files) if path.name == LOCK)
+    return next(filter(holds_data, locked), None)
 
 
 def check_data(config: Config, replica_id: str, directory: str) -> None:

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 def check_data_found(cluster: LocalCluster) -> None:
     """Refuse to give a replica an empty directory while its data is in another."""
-    from raftalloc.storage.directory import IDENTITY  # The client package lacks it.
+    from raftalloc.server.wiring.data_check import holds_data  # The client package lacks it.
 
     served = (_served_directory(cluster, name) for name in cluster.running())
-    known = [*(each.parent for each in served if each), cluster.started_data_dir]
+    known = [*(str(each.parent) for each in served if each), cluster.started_data_dir]
     for name in cluster.replica_ids:
-        if Path(cluster.config.data_directory(name), IDENTITY).exists():
+        if holds_data(Path(cluster.config.data_directory(name))):
             continue
         for data_dir in filter(None, known):
-            if Path(data_dir, name, IDENTITY).exists():
+            if holds_data(Path(data_dir, name)):
                 raise _data_elsewhere(cluster, name, Path(data_dir, name))
 
 
@@ -72,12 +72,9 @@ def check_can_restart(cluster: LocalCluster) -> None:
 
 def _served_directory(cluster: LocalCluster, replica_id: str) -> Path | None:
     """Ask the system for the directory that a process has locked, so that any release can be checked."""
-    from raftalloc.storage.directory import IDENTITY, LOCK  # The client package lacks it.
+    from raftalloc.server.wiring.data_check import find_locked  # The client package lacks it.
 
-    for path in map(Path, process_files(cluster.pid(replica_id))):
-        if path.name == LOCK and path.with_name(IDENTITY).exists():
-            return path.parent
-    return None
+    return find_locked(process_files(cluster.pid(replica_id)))
 
 
 def _data_elsewhere(cluster: LocalCluster, replica_id: str, actual: Path) -> GroupError:
