@@ -64,7 +64,7 @@ REQUEST_OPTIONS = (
     "roles", "subpriorities", "topology", "unplaced",
 )  # fmt: skip
 """Options that shape a request. Most other options restrict or disturb requests."""
-NODE_SUBTYPES = ("network", "network.lan", "network.wan")
+NODE_SUBTYPES = ("network", "network.local_area", "network.wan")
 PROVIDER_SUBTYPES = ("db_connections.orders", "db_connections.users")
 PENDING_MAX = 6
 """Few requests join a queue of this length, because a longer one is slower and finds little more."""
