@@ -5,6 +5,9 @@ reserved ones. When its notice is due, the LOW work gets that notice instead (`l
 
 Such a *substitute* also takes over the imposed end. So the reservation is never overbooked, and the usual
 review spares a substitute that is no longer needed.
+
+The minimum run time does not protect work that started after the allocation that it would save. It took
+capacity that could have lifted the imposed end, and a stream of short jobs always has a young one.
 """
 
 from __future__ import annotations
@@ -81,7 +84,8 @@ class Substitutes:
         request = build_replacement_request(state, row)
         if request.terms.non_preempting:
             return []
-        candidates = cache(lambda shortage: self._candidates(request, shortage))
+        granted_ms = state.allocations.get(row, "granted_ms")
+        candidates = cache(lambda shortage: self._candidates(request, granted_ms, shortage))
         groups: list[list[int]] = []
         while shortage := self._trial.shortage(row, until_ms):
             group = next(candidates(shortage), None)
@@ -103,20 +107,30 @@ class Substitutes:
                 needed += group
         return needed
 
-    def _candidates(self, request: Queued, shortage: Shortage) -> Iterator[list[int]]:
+    def _candidates(
+        self, request: Queued, granted_ms: int, shortage: Shortage
+    ) -> Iterator[list[int]]:
         """Yield the groups that relieve a shortage and that a request could preempt, lowest first."""
         rows, grades = self._holders(shortage)
         work.spend(5 + len(rows) // 100)
         rows = rows[(grades < preemptor_grade(request)) & ~self._is_taken[rows]]
+        rows = rows[~self._is_too_young(rows, granted_ms)]
         for row in work.counted(map(int, rows), 20):
             if row in self.limits:
                 continue
             group = self._ending_with(row, shortage.limit)
             if not all(self._is_certain_to_end(each, shortage.limit) for each in group):
                 continue
+            if self._is_too_young(group, granted_ms).any():
+                continue
             running = [each for each in group if not self._is_notified[each]]
             if not running or self._may_preempt(request, running, shortage):
                 yield group
+
+    def _is_too_young(self, rows: Column | list[int], granted_ms: int) -> Mask:
+        """Select the rows that the minimum run time protects from work that was granted at a time."""
+        is_later = column(self._state, "granted_ms")[rows] > granted_ms
+        return ~(is_later | eligibility.is_old_enough(self._state, rows) | self._is_notified[rows])
 
     def _find_holders(self, shortage: Shortage) -> tuple[Column, Column]:
         """Return the eligible rows that would still hold what is short, in order, and their grades."""
@@ -136,8 +150,10 @@ class Substitutes:
         work.spend(50 + len(rows) // 4)
         rows = self._outlasting(rows[self._is_eligible[rows]], shortage.limit)
         rows = eligibility.in_victim_order(state, rows)
-        rows = rows[np.argsort(~self._is_notified[rows], kind="stable")]
-        return rows, eligibility.grades(state, rows)
+        grades = eligibility.grades(state, rows)
+        is_young = ~eligibility.is_old_enough(state, rows)
+        order = np.lexsort((is_young, grades, ~self._is_notified[rows]))  # By the last key first.
+        return rows[order], grades[order]
 
     def _outlasting(self, rows: Column, limit: Limit) -> Column:
         ends = release_times(self._state, rows, victims=False)
@@ -216,7 +232,7 @@ class Substitutes:
 
     @cached_property
     def _is_eligible(self) -> Mask:
-        mask = eligibility.is_preemptible(self._state)
+        mask = eligibility.is_preemptible(self._state, any_age=True)
         mask[affinity_targets(self._state)] = False
         return mask | self._is_notified
 

@@ -71,7 +71,6 @@ def check_victim(world: World, event: events.Preempting, command=None) -> None:
     if reservation:
         if live.grant.priority >= reservation.made.priority:
             assert is_outranked_by_due_work(world, live)
-            assert live.since_ms + settings.min_run_ms <= world.now_ms
         assert event.deadline_ms in (reservation.made.start_ms, world.now_ms + settings.grace_ms)
     elif event.preemptor and not live.preempt_ms:
         assert event.deadline_ms == world.now_ms + settings.grace_ms
@@ -85,12 +84,14 @@ def check_victim(world: World, event: events.Preempting, command=None) -> None:
 
 
 def is_outranked_by_due_work(world: World, victim: Live) -> bool:
-    """Return whether a higher priority is due the notice of its imposed end."""
+    """Return whether a higher priority is due the notice of its imposed end, and may pass it on."""
+    is_old_enough = victim.since_ms + world.queue.min_run_ms <= world.now_ms
     return any(
         live.has_imposed_end
         and not live.preempt_ms
         and live.ends_ms <= world.now_ms + world.queue.grace_ms
         and live.grant.priority > victim.grant.priority
+        and (is_old_enough or victim.preempt_ms or victim.since_ms > live.since_ms)
         for live in world.live.values()
     )
 

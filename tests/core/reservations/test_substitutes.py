@@ -78,6 +78,33 @@ def test_substitute_frees_gpu_quota_but_not_the_reserved_card(model, victims):
     assert ended(harness) == victims
 
 
+@pytest.mark.parametrize("life_s", [45, 120, 300])
+def test_turnover_of_lower_work_does_not_end_the_higher(life_s):
+    fleet = provider("db", db_connections=20)
+    harness = Harness(fleet, PREEMPTION, book(db_connections=10), oracle=True)
+    job = allocate("low", db_connections=1, priority=LOW, wait_ms=HOUR)
+    harness.submit(*[job] * 10, allocate("urgent", db_connections=10, priority=CRITICAL))
+    step_ms = life_s * SECOND // 10
+    for now_ms in range(START - 100 * SECOND, START, step_ms):
+        harness.advance_to(now_ms)
+        for oldest in [each for each in harness.live_grants() if each.priority == LOW][:1]:
+            harness.release(oldest.allocation_id)
+            harness.submit(job)
+    harness.advance_to(START)
+    assert [each.priority for each in harness.live_grants()] == [CRITICAL]
+
+
+@pytest.mark.parametrize(("older", "victims"), [(LOW, [2]), (MEDIUM, [5])])
+def test_young_substitute_is_the_last_of_its_priority(older, victims):
+    job = allocate(cpu=5, priority=LOW)
+    harness = Harness(NODE, PREEMPTION, book(cpu=5), replace(job, priority=older), job, oracle=True)
+    harness.submit(URGENT)
+    harness.advance_to(START - GRACE - SECOND)
+    harness.release(3)
+    harness.submit(job)
+    assert ended(harness) == victims
+
+
 def test_rules_7_end_the_work_with_the_imposed_end():
     assert ended(notified(LOWER, URGENT, rules=7)) == [3]
 
