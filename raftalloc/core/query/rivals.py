@@ -29,6 +29,7 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
 from raftalloc.core.query.explain import PROMISED
 from raftalloc.core.query.holders import offering_providers
+from raftalloc.core.query.share_lead import ShareLead
 from raftalloc.core.query.startable import obtainable_amounts
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
@@ -36,6 +37,7 @@ from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import listing
 from raftalloc.core.scheduler.order.classes import outranks_wait, slot_classes
+from raftalloc.core.scheduler.order.shortages import index as shortages
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
@@ -47,6 +49,8 @@ LISTED_MAX: Final = 100
 NAMED_MAX: Final = 5
 FAMILIES_MAX: Final = 64
 """Bucket families whose nodes and providers are checked. The others count as rivals."""
+COMPARED_MAX: Final = 64
+"""Buckets whose shares after a release are checked. The others count as able to overtake."""
 WAITS: Final = "migrations and reservations"
 """The subject of an `AHEAD` change that counts these, and not requests."""
 
@@ -136,6 +140,8 @@ class _Contest:
         is_ahead = listing.ahead_of(state, request_id)
         is_ahead |= np.isin(ids, list(state.planned_starts.claims))
         overtakes = self._gains_rank(leaving=is_rival & is_ahead)
+        later = overtakes & self._by_bucket(is_rival & ~is_ahead)
+        overtakes &= ~self._stays_behind(later, ahead=self._by_bucket(is_ahead & ~is_rival))
         frees_plans = (
             state.planned_starts.by_id
             and (is_rival & (is_ahead | self._by_request(overtakes))).any()
@@ -151,6 +157,9 @@ class _Contest:
         by_slot = np.zeros(len(self._buckets.status), np.bool_)
         by_slot[self._slots] = mask
         return by_slot[self._state.queue.columns.fields().slot]
+
+    def _by_bucket(self, mask: Mask) -> Mask:
+        return np.isin(self._slots, self._state.queue.columns.fields().slot[mask])
 
     def _head(self, position: int) -> Queued:
         return self._state.queue.requests[self._buckets.head.item(self._slots[position])].queued
@@ -406,6 +415,24 @@ class _Contest:
             for row in np.unique(state.allocations.table.columns["quota"][holders]).tolist():
                 teams += [each for each in quotas.chain(row) if each == row or each not in top]
         return peers & self._under_quotas(teams)
+
+    def _stays_behind(self, among: Mask, ahead: Mask) -> Mask:
+        """Select the buckets whose share certainly exceeds the request's after a single release."""
+        state = self._state
+        queued = self._queued
+        found = np.zeros(len(self._slots), np.bool_)
+        is_one_release = [each.what for each in self._changes] == [FREE]
+        own = self._slots.searchsorted(state.queue.requests[queued.request_id].slot)
+        if self._is_opaque[own] or not (
+            is_one_release and among.any() and shortages.applies(state)
+        ):
+            return found
+        types = self._buckets.agent_type[self._slots]
+        lead = ShareLead(state, queued, self._changes[0], may_grow=types[own] in types[ahead])
+        positions = np.flatnonzero(among & ~self._is_opaque)[:COMPARED_MAX]
+        for position in work.counted(positions.tolist(), 50):
+            found[position] = lead.is_kept_over(self._head(position))
+        return found
 
     def _left_uncontested(self, leaving: Mask) -> list[int]:
         """Return the sole holders of the kinds that `leaving` wait for. An uncontested kind costs no share."""

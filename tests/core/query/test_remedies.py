@@ -59,6 +59,29 @@ def test_smaller_request_overtakes_only_between_two_releases(holders, overtaking
     assert sum("overtake" in each for each in remedy(harness, large)) == overtaking
 
 
+@pytest.mark.parametrize("kind", ["db_connections", "cpu"])
+@pytest.mark.parametrize(("held", "overtakes"), [((7, 7), False), ((9, 5), True), ((14,), True)])
+def test_larger_team_overtakes_only_if_a_release_can_make_it_smaller(kind, held, overtakes):
+    harness = Harness(node("n", cpu=20, memory=99), provider("p", db_connections=20))
+    harness.submit(*(allocate("etl", **{kind: each}) for each in held))
+    harness.submit(allocate("audit", **{kind: 6}))
+    queue(harness, "etl", **{kind: 2})
+    own = queue(harness, "audit", memory=1, **{kind: 2})
+    assert any("overtake" in each for each in remedy(harness, own)) == overtakes
+    harness.release(1)
+    assert harness.events(Granted)[-2].agent_type == ("etl" if overtakes else "audit")
+
+
+def test_larger_team_may_overtake_if_a_release_ends_the_shortage():
+    harness = Harness(node("n", cpu=20), provider("p", db_connections=20))
+    harness.submit(allocate("etl", db_connections=7, count=2))
+    harness.submit(allocate("audit", db_connections=6, cpu=19))
+    _, own = (queue(harness, team, db_connections=2, cpu=1) for team in ("etl", "audit"))
+    assert "overtake" in remedy(harness, own)[-1]
+    harness.release(1)
+    assert own in harness.state.queue.requests
+
+
 def test_remedy_makes_room_for_a_whole_gang():
     harness = Harness(*(node(name, cpu=4000) for name in "xyz"), allocate(cpu=3000, count=3))
     gang = queue(harness, cpu=4000, count=2, gang=True)
