@@ -42,6 +42,8 @@ def _name(state: State, shortage: Shortage) -> str:
     if kind == GPU_COLUMN:
         cards = shortage.total // DEVICE_UNITS
         return "1 GPU" if cards == 1 else f"{cards} GPUs"
+    if state.fleet.matrix.capacity[places, kind].sum() < shortage.total:
+        return kind_name  # The total includes further providers that other requests accept.
     rows = work.counted(np.flatnonzero(places).tolist(), 1)
     names = sorted(state.fleet.ids[row] for row in rows)
     return ", ".join(names) if len(names) <= _NAMES_MAX else f"{len(names)} providers"

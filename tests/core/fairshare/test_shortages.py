@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting
 from raftalloc.core.model.records import ShortageShare
-from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
+from raftalloc.core.model.scheduling.placement_spec import Alternative, GangRole, PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain_pending
 from tests.core.fairshare.support import job, order, team
@@ -84,6 +84,23 @@ def test_a_team_loses_nothing_by_accepting_fewer_providers():
 def test_a_request_at_its_own_limit_does_not_merge_the_providers_that_it_accepts():
     harness = fleet(quota("web", cpu=1), job("web_1", cpu=1), job("web_1", **on()))
     assert divide(harness, ALL_OF_PG, on("pg")) == EVEN
+
+
+def test_a_request_for_any_provider_does_not_change_the_contest_for_one():
+    harness = fleet(job("web_1", **on(db_connections=1_000, priority=c.LOW)))
+    assert divide(harness, ALL_OF_PG, on("pg")) == EVEN
+
+
+def test_a_team_competes_for_the_model_of_its_alternative():
+    harness = fleet(node("fast", ("H100",) * 4), node("other", ("A100",)))
+    harness.submit(job("web_1", gpu=1_000, gpu_models=("A100",)))
+    fallback = PlacementSpec(alternatives=(Alternative((("gpu", 1_000),), ("H100",)),))
+    etl = {"gpu": 1_000, "gpu_models": ("H100",)}
+    audit = {"gpu": 1_000, "gpu_models": ("A100",), "terms": fallback}
+    harness.submit(
+        job("web_1", cpu=1)
+    )  # This makes the cores of `audit` count in its dominant share.
+    assert divide(harness, {"gpu": 4_000}, etl, audit) == EVEN
 
 
 def test_a_tighter_limit_of_its_own_does_not_shut_a_team_out():

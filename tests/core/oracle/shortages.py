@@ -35,6 +35,12 @@ def shortages_of(world: World, queued: Queued) -> list[Supply]:
         return []
     needs = [(each.queued, _supplies(world, each.queued)) for each in world.waiting.values()]
     merged = _merge(supply for each in needs for supply in _tight(world, *each))
+    parts = {
+        supply
+        for each in needs
+        for supply in _tight(world, *each)
+        if len({other.agent_type for other, needed in needs if supply in needed}) > 1
+    }
     if world.newcomer:
         needs.append((world.newcomer, _supplies(world, world.newcomer)))
     contested = [
@@ -44,7 +50,12 @@ def shortages_of(world: World, queued: Queued) -> list[Supply]:
         > 1
     ]
     for supplies in tight, own:
-        if found := [each for each in contested if any(map(each.overlaps, supplies))]:
+        found = [
+            supply._replace(limit=total(world, each)) if supply in parts else each
+            for supply in supplies
+            for each in filter(supply.overlaps, contested)
+        ]
+        if found:
             return [each for each in found if not each.quota] or found
     return []
 
@@ -59,7 +70,7 @@ def held(world: World, shortage: Supply, quota: str, *, direct: bool) -> int:
 
 
 def total(world: World, shortage: Supply) -> int:
-    if shortage.quota:
+    if shortage.quota or shortage.limit:  # A part of a shortage has the whole's total.
         return shortage.limit
     if shortage.kind == "gpu":
         return 1000 * len(shortage.places)
@@ -106,7 +117,7 @@ def _amount_in(world: World, shortage: Supply, grant: Granted) -> int:
     kind = shortage.kind
     if kind == COUNT:
         return 1
-    if shortage.quota or total(world, shortage) == world.total(kind):
+    if shortage.quota or total(world, shortage._replace(limit=0)) == world.total(kind):
         return dict(grant.demand).get(kind, 0)
     if kind == "gpu":
         return sum(n for card, n in grant.devices if (grant.node_id, int(card)) in shortage.places)

@@ -1,8 +1,11 @@
 """Decide which tight supplies are shortages, and by which of them a request ranks.
 
 Supplies of one kind that overlap are one shortage. Otherwise a team would lose by accepting fewer
-suppliers than its rivals. A shortage counts only if several agent types need it. Otherwise a team would
-gain by also requesting something that it alone uses.
+suppliers than its rivals. But teams that accept exactly the same part of it count only their holdings in that
+part. Otherwise one request for any GPU would make their T4s count in their contest for H100s.
+
+A shortage counts only if several agent types need it. Otherwise a team would gain by also requesting
+something that it alone uses.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Contest:
         self,
         state: State,
         tight: Collection[Supply],
-        needed: Iterable[Supply],
+        needed: Collection[Supply],
         known: KnownShortages,
     ) -> None:
         self._by_supply: dict[Supply, Shortages] = {}
@@ -49,11 +52,24 @@ class Contest:
                 known[kind, bits] = _of_capacity(state, supplies)
             self._by_kind.setdefault(kind, {})[bits] = known[kind, bits]
             self._by_supply.update(dict.fromkeys(supplies, (known[kind, bits],)))
+        self._parts: dict[tuple[int, int], Shortage] = {}  # By kind and place bits.
         self.sole_teams: dict[Shortage, str] = {}
         self.counted: dict[Shortage, None] = {}
         for supply in work.counted(needed, 3):
             for shortage in self.overlapping([supply]):
                 self._count_teams(shortage, supply.teams)
+        for supply in work.counted(_shared_exactly(tight, needed), 3):
+            self._add_part(supply, known)
+
+    def _add_part(self, supply: Capacity, known: KnownShortages) -> None:
+        (kind,) = supply.kinds
+        if supply.place_bits and supply.place_bits not in self._by_kind[kind]:
+            (whole,) = self._by_supply[supply]
+            # The whole's total keeps its shares comparable with those of wider requests.
+            part = Shortage(Units(kind, supply.places), whole.total)
+            part = known.setdefault((whole, supply.place_bits), part)
+            self._parts[_units_of(supply)] = part
+            self.counted[part] = None
 
     def _count_teams(self, shortage: Shortage, teams: Iterable[str]) -> None:
         for team in islice(teams, 2):
@@ -64,7 +80,9 @@ class Contest:
     def overlapping(self, supplies: Iterable[Supply]) -> Iterator[Shortage]:
         """Yield the shortages, counted or not, that have units in common with some supplies."""
         for supply in supplies:
-            if supply in self._by_supply:
+            if isinstance(supply, Capacity) and (part := self._parts.get(_units_of(supply))):
+                yield part
+            elif supply in self._by_supply:
                 yield from self._by_supply[supply]
             elif isinstance(supply, Capacity):
                 of_kind = self._by_kind.get(supply.kinds[0], {})
@@ -78,12 +96,26 @@ class Contest:
         if not tight:
             return ()
         # A request whose tight supplies are all its own still competes for the others.
-        for supplies in (tight, profile.supplies):
+        for supplies in (tight + profile.fallbacks, profile.supplies):
             needed = dict.fromkeys(self.overlapping(supplies))
             if found := [each for each in needed if each in self.counted or each in joined]:
                 # Capacity also compares a quota with those outside its limit, so it goes first.
                 return tuple([each for each in found if each.limit_row < 0] or found)
         return ()
+
+
+def _units_of(supply: Capacity) -> tuple[int, int]:
+    return supply.kinds[0], supply.place_bits
+
+
+def _shared_exactly(tight: Iterable[Supply], needed: Iterable[Supply]) -> list[Capacity]:
+    """Select the tight supplies whose very providers or GPUs several agent types need."""
+    teams: dict[tuple[int, int], dict[str, None]] = {}
+    for supply in work.counted(needed, 2):
+        if isinstance(supply, Capacity):
+            teams.setdefault(_units_of(supply), {}).update(dict.fromkeys(islice(supply.teams, 2)))
+    capacities = (supply for supply in tight if isinstance(supply, Capacity))
+    return [supply for supply in capacities if len(teams[_units_of(supply)]) > 1]
 
 
 def _merge(supplies: Iterable[Capacity]) -> Iterator[tuple[int, int, list[Capacity]]]:

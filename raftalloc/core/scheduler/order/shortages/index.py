@@ -156,7 +156,7 @@ class ShortageIndex:
         sole_teams = self.contest.sole_teams
         if not (sole_teams and (profile := self._profile_of_new(state, new))):
             return ()
-        needed = self.contest.overlapping(profile.supplies)
+        needed = self.contest.overlapping(profile.wanted)
         own = new.agent_type
         return tuple(each for each in needed if sole_teams.get(each, own) != own)
 
@@ -175,8 +175,8 @@ class ShortageIndex:
         return profile
 
     def tight_of_slot(self, slot: int) -> Iterable[Shortage]:
-        member = self._members.get(slot)
-        return self.contest.overlapping(member[0].tight) if member else ()
+        profile, _ = self._members.get(slot, (None, ""))
+        return self.contest.overlapping(profile.tight + profile.fallbacks) if profile else ()
 
     # Updating
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Final, NamedTuple
 
@@ -47,17 +47,23 @@ class Profile:
         number: Its column in `Profiles.parts`. It is never 0.
         supplies: All but the nodes.
         tight: The tight ones among those, while some bucket has this profile.
+        fallbacks: The providers and GPUs of its alternatives. It competes for them, but they are never tight.
     """
 
     number: int
     nodes: Supply | None
     supplies: tuple[Supply, ...]
+    fallbacks: tuple[Supply, ...] = ()
     bucket_count: int = 0
     tight: tuple[Supply, ...] = ()
 
     @property
+    def wanted(self) -> tuple[Supply, ...]:
+        return self.supplies + self.fallbacks
+
+    @property
     def all_supplies(self) -> tuple[Supply, ...]:
-        return (self.nodes, *self.supplies) if self.nodes else self.supplies
+        return (self.nodes, *self.wanted) if self.nodes else self.wanted
 
 
 class _Team(NamedTuple):
@@ -94,6 +100,7 @@ class Profiles:
         self._by_key: dict[Hashable, Profile | None] = {}
         self._teams: dict[str, _Team] = {}
         self._models = sorted(state.fleet.models)
+        self._kind_count = len(state.kinds)
         self._matrix_version = state.fleet.matrix.version
 
     def find(self, state: State, queued: Queued) -> Profile | None:
@@ -106,7 +113,7 @@ class Profiles:
         terms = queued.terms
         members = (terms.gang_min or queued.count) if queued.gang else 1
         shape = selector_key(queued), terms.gpu_memory_mib, terms.roles, queued.needs_fleet
-        key = queued.demand, members, shape, team
+        key = queued.demand, terms.alternatives, members, shape, team
         if key not in self._by_key:
             self._by_key[key] = self._create(state, queued, members, team)
         return self._by_key[key]
@@ -116,7 +123,7 @@ class Profiles:
 
     def follow_settings(self, state: State) -> bool:
         """Follow a change to the fleet or the quotas. Return False if the profiles no longer hold."""
-        if self._models != sorted(state.fleet.models):
+        if self._models != sorted(state.fleet.models) or self._kind_count != len(state.kinds):
             return False
         if any(team != _describe_team(state, name) for name, team in self._teams.items()):
             return False
@@ -175,7 +182,19 @@ class Profiles:
         if not any(supply.may_be_shortage for supply, _ in needs):
             return None
         largest_role = max(roles, key=lambda role: role.members)
-        return self._add(None if is_draw else self._node_need(state, largest_role), needs)
+        profile = self._add(None if is_draw else self._node_need(state, largest_role), needs)
+        profile.fallbacks = tuple(self._fallbacks(state, queued, team))
+        return profile
+
+    def _fallbacks(self, state: State, queued: Queued, team: _Team) -> Iterator[Supply]:
+        terms = queued.terms.without_size()
+        for each in work.counted(queued.terms.alternatives, 100):
+            if all(state.kinds.column(kind) >= 0 for kind, _ in each.demand):
+                option = replace(
+                    queued, demand=each.demand, gpu_models=each.gpu_models, terms=terms
+                )
+                needs = self._own_needs(state, _compile_role(state, option, 1, team))
+                yield from (supply for supply, _ in needs)
 
     def _own_needs(self, state: State, role: _Role) -> Iterator[tuple[Supply, Need]]:
         demand = role.demand
@@ -209,9 +228,13 @@ class Profiles:
     def _capacity(
         self, state: State, supply_type: type[Capacity], kinds: list[int], role: _Role
     ) -> Capacity:
-        key = *kinds, role.selector
+        demand = role.demand
+        selector = role.selector
+        if supply_type is Providers and not demand.spec.constrains_providers:
+            selector = demand.spec.providers, demand.spec.pool, demand.admitted
+        key = *kinds, selector
         if key not in self.capacities:
-            self.capacities[key] = supply_type(state, kinds, role.demand)
+            self.capacities[key] = supply_type(state, kinds, demand)
         return self.capacities[key]
 
     def _add(
