@@ -1,6 +1,6 @@
 """Select the allocations that count for an agent's turn (the rule `related_turns`).
 
-While an agent waits only for work that needs providers or GPUs, an allocation counts if it has some of
+While an agent waits only for providers or GPUs, an allocation counts if it has some of
 those. For example, neither its cores nor its Redis connections cost it a turn on PostgreSQL.
 """
 
@@ -15,6 +15,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare.units import Units, has_own_share
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import GPU_COLUMN
+from raftalloc.core.model.scheduling.blockers import DEDICATED_POOL, POOL, RESOURCE, Blocker
 from raftalloc.core.state.queue.agent_turns import ANY_WORK, WaitingAgent, Want
 from raftalloc.core.state.root import State
 
@@ -31,7 +32,18 @@ def wants_of(state: State, queued: Queued, kinds: list[int]) -> list[Want]:
         for kind in kinds
         if has_own_share(state, kind)
     ]
-    return wants or [ANY_WORK]
+    return wants if wants and not _lacked_nodes(state, queued, kinds) else [ANY_WORK]
+
+
+def _lacked_nodes(state: State, queued: Queued, kinds: list[int]) -> bool:
+    """Return whether a request without GPUs was queued for room on a node.
+
+    The recorded blocker never changes, so usage cannot reorder every waiting agent at once.
+    """
+    blocker = Blocker.decode(queued.blocker)
+    kind = state.kinds.column(blocker.kind)
+    is_capacity = blocker.type in (RESOURCE, POOL, DEDICATED_POOL) and kind in kinds
+    return is_capacity and not has_own_share(state, kind) and GPU_COLUMN not in kinds
 
 
 def is_related(state: State, agent: WaitingAgent, row: int) -> bool:

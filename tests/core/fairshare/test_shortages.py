@@ -174,6 +174,12 @@ def test_an_agents_unrelated_work_costs_it_no_turns():
     assert served == ["audit_0", "audit_1"] * 2
 
 
+def test_an_agents_cores_count_while_it_waits_for_cores():
+    harness = fleet(job("web_1", cpu=80))
+    harness.submit(job("audit_0", **on("pg")), job("audit_1", **on("pg")))
+    assert order(harness) == ["audit_1", "audit_0"]
+
+
 def test_unrelated_batches_take_the_fast_path_beside_a_plan():
     harness = fleet(*(node(f"n{number}", cpu=8, disk=1) for number in range(5)), quota("web"))
     harness.submit(job("etl_1", **on("pg", duration_ms=HOUR)))

@@ -102,6 +102,9 @@ def team_turn(world: World, shortage: Supply, agent_type: str) -> tuple[int, ...
 def is_related(world: World, grant: Granted, queued: Queued) -> bool:
     """Return whether an allocation counts for the turn of an agent that has this request."""
     kinds = [kind for kind, _ in queued.demand if kind == "gpu" or world.is_cluster_wide(kind)]
+    on_nodes = [f"resource:{kind}:" for kind, _ in queued.demand if kind not in kinds]
+    if queued.blocker in on_nodes and "gpu" not in kinds:
+        return True
     for (kind, _), supplier in zip(grant.demand, grant.suppliers, strict=True):
         row = world.rows[supplier]
         if kind in kinds and kind == "gpu":
