@@ -131,7 +131,7 @@ class TestProcess:
         with contextlib.chdir(cluster.directory.parent):
             listed = rows("allocation", "list")
             queued = rows("queue", "list")
-        assert [row[-3:] for row in listed] == [[user, "sh", "40,41"], [user, "sh", "-"]]
+        assert [row[-4:-1] for row in listed] == [[user, "sh", "40,41"], [user, "sh", "-"]]
         assert [row[-2:] for row in queued] == [[user, "sh"]]
         first.communicate()
         assert second.wait() == 0
