@@ -64,7 +64,7 @@ from raftalloc.core.state.root import State
 
 ANY_KIND = -1
 Basis = int | Shortages
-"""What a request waits for: its shortages, or else its dominant kind, or `ANY_KIND` if that is irrelevant."""
+"""A request's shortages, or else its dominant kind, or `ANY_KIND` if that is irrelevant."""
 Requester = tuple[str, Basis]
 """An agent type, and the basis of its share."""
 Member = tuple[int, dict[int, int]]

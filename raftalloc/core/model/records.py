@@ -124,7 +124,7 @@ class PendingRequestView:
 
 @dataclass(frozen=True, slots=True)
 class ShortageShare:
-    """What a request waits for, and its (quota, share in millionths) from the top of the tree down."""
+    """The name of a shortage, and each (quota, share in millionths) from the top of the tree down."""
 
     subject: str
     levels: tuple[tuple[str, int], ...]

@@ -268,7 +268,7 @@ class VictimPolicy:
         """
         other_row, is_direct = other
         if not (is_direct or self._state.quotas.weights[other_row]):
-            return False  # A quota without weight may borrow only what nobody else wants.
+            return False  # A zero-weight quota may borrow only uncontended capacity.
         for shortage in self._shortages:
             if lost := self._held_by(victims, shortage.units):
                 own_share = self._initial.share_of(shortage, side)

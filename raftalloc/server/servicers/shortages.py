@@ -1,4 +1,4 @@
-"""Add one line for each shortage to a reply: what is short, who holds it, and who waits."""
+"""Add one line for each shortage to a reply: the resource, its holders and its pending requests."""
 
 from __future__ import annotations
 

@@ -247,7 +247,7 @@ def limits_of(state: State, row: int) -> Iterator[Limit]:
 
 
 class Headroom(Supply):
-    """What is left under a limit."""
+    """The unused part of a limit."""
 
     def __init__(self, limit: Limit) -> None:
         super().__init__([limit.kind])
