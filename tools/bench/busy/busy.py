@@ -108,6 +108,8 @@ def _compare_case(context: Context, baseline: Path | None, case: str, run: int) 
     elif case == "decisions":
         if baseline and run == 0:
             _compare_decisions(context, baseline)
+    elif case in SIMULATED_CASES:
+        _measure_simulated(context, baseline, case)
     else:
         if baseline and case == "paced" and "free" not in (context.cases or CASES):
             _measure_case(context, baseline, _BASELINE_PREFIX, "free", run)
@@ -127,9 +129,26 @@ def _compare_decisions(context: Context, baseline: Path) -> None:
     assert current == released, f"the events differ from those of {BASELINE}"
 
 
+def _trees_by_prefix(baseline: Path | None) -> dict[str, Path]:
+    return {"": ROOT} | ({_BASELINE_PREFIX: baseline} if baseline else {})
+
+
+def _measure_simulated(context: Context, baseline: Path | None, case: str) -> None:
+    context.log(case)
+    by_prefix = _trees_by_prefix(baseline)
+    divisor = 10 if context.quick else 1
+    if case == "state_machine":
+        stages = simulated.measure_full_fleet(by_prefix, divisor)
+    else:
+        stages = simulated.measure_shortages(by_prefix, simulated.SHORTAGE_QUEUES, divisor)
+        # Beside requeued victims, the release needs minutes for each shortage.
+        stages |= simulated.measure_shortages({"": ROOT}, simulated.VICTIM_QUEUES, divisor)
+    _record(context, "", stages)
+
+
 def _measure_callers(context: Context, baseline: Path | None, run: int) -> None:
     context.log("callers")
-    by_prefix = {"": ROOT} | ({_BASELINE_PREFIX: baseline} if baseline else {})
+    by_prefix = _trees_by_prefix(baseline)
     directory = context.directory / f"{NAME}-callers-{run}"
     rounds = 1 if context.quick else CALLER_ROUNDS
     measured = asyncio.run(
@@ -153,13 +172,7 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
     context.log(f"{case}: {BASELINE if prefix else 'the working tree'}")
     directory = context.directory / f"{NAME}-{prefix}{case}-{run}"
     divisor = 10 if context.quick else 1
-    if case == "state_machine":
-        stages = simulated.measure_full_fleet(tree, divisor)
-    elif case == "shortages":
-        # Beside requeued victims, the release needs minutes for each shortage.
-        queues = simulated.SHORTAGE_QUEUES | ({} if prefix else simulated.VICTIM_QUEUES)
-        stages = simulated.measure_shortages(tree, queues, divisor)
-    elif case in MANAGER_CASES:
+    if case in MANAGER_CASES:
         stages = asyncio.run(_measure_managers(context, directory, tree, case))
     elif case == "holders":
         holders = side_effects.HOLDERS // divisor
@@ -169,6 +182,10 @@ def _measure_case(context: Context, tree: Path, prefix: str, case: str, run: int
         }
     else:
         stages = _measure_replica(context, directory, tree, case)
+    _record(context, prefix, stages)
+
+
+def _record(context: Context, prefix: str, stages: dict[str, Results]) -> None:
     for stage, results in stages.items():
         for name, (value, unit) in results.items():
             context.figures.add(NAME, f"{prefix}{stage}_{name}", value, unit)
@@ -231,13 +248,13 @@ def _compare_with_targets(figures: Figures) -> None:
         ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
-        ("one caller's latency", "callers_single_p50", "at most 1.1"),
-        ("rate of batches of 100", "callers_batch_100", "at least 0.9"),
-        ("rate of batches of 1,000", "callers_batch_1000", "at least 0.9"),
+        ("one caller's latency", "callers_single_p50", "at most 1.05"),
+        ("rate of batches of 100", "callers_batch_100", "at least 0.95"),
+        ("rate of batches of 1,000", "callers_batch_1000", "at least 0.95"),
         ("CPU for idle holders", "holders_cpu", "at most 1.1"),
         ("CPU of rollups per task", "free_rollup_cpu", ""),
         *(
-            (f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "at least 0.9")
+            (f"state machine's rate, {n:,} waiting", f"waiting_{n}_grants", "at least 0.95")
             for n in simulated.FULL_FLEET_DEPTHS
         ),
     ):

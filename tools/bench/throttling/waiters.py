@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from contextlib import ExitStack
 from itertools import product
-from pathlib import Path
 from typing import Final
 
 from tools.bench.registry import Bench, Context
+from tools.bench.support.side_by_side import run_side_by_side
 from tools.support import releases
 
 NAME: Final = "waiters"
 WAITERS: Final = 1_000
 TEAMS: Final = (1, 10, WAITERS)
-_PROGRAM: Final = Path(__file__).with_name("waiting_limiters.py")
+_PROGRAM: Final = "tools.bench.throttling.waiting_limiters"
 
 
 def measure(context: Context) -> None:
@@ -31,26 +27,13 @@ def measure(context: Context) -> None:
         range(context.runs), ("requests", "concurrency"), team_counts
     ):
         case = f"{dimension}_{teams}_teams"
-        seconds, *released = _cpu_per_grant(sources, dimension, teams, waiters)
+        sizes = map(str, (teams, waiters, waiters))
+        seconds, *released = map(float, run_side_by_side(_PROGRAM, sources, dimension, *sizes))
         context.figures.add(NAME, f"{case}_cpu", seconds * 1e6, "us/grant")
         if released:
             context.figures.add(
                 NAME, f"{case}_over_release", seconds / released[0], "x (target: 1.05)"
             )
-
-
-def _cpu_per_grant(sources: list[Path], dimension: str, teams: int, waiters: int) -> list[float]:
-    """Run the sources side by side on one core, because the machine's speed drifts."""
-    command = [sys.executable, str(_PROGRAM), dimension, *map(str, (teams, waiters, waiters))]
-    with ExitStack() as stack:
-        children = []
-        for source in sources:
-            environment = {**os.environ, "PYTHONPATH": str(source)}
-            child = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
-            children.append(stack.enter_context(child))
-            if hasattr(os, "sched_setaffinity"):
-                os.sched_setaffinity(child.pid, [max(os.sched_getaffinity(0))])
-        return [float(child.communicate()[0]) for child in children]
 
 
 BENCH: Final = Bench(
