@@ -39,7 +39,7 @@ class Limit(NamedTuple):
 UNLIMITED: Final = Limit(FOREVER_MS)
 
 
-class Shortage(NamedTuple):
+class LimitingSlot(NamedTuple):
     """The `Booking.slot` that limits an extension, on either a fleet row or a quota row."""
 
     limit: Limit
@@ -77,7 +77,7 @@ class ExtensionTrial:
         self._take(row, self._from_ms(row), limit.until_ms, +1)
         return limit
 
-    def shortage(self, row: int, until_ms: int) -> Shortage | None:
+    def shortage(self, row: int, until_ms: int) -> LimitingSlot | None:
         """Return the earliest shortage that keeps an allocation from running until a time."""
         work.spend(40)
         from_ms = self._from_ms(row)
@@ -146,17 +146,17 @@ class ExtensionTrial:
         bookings, (times, free, device_free) = self._suppliers[use.supplier]
         return bookings, times, free[:, use.slot] if use.slot >= 0 else device_free[:, ~use.slot]
 
-    def _capacity_shortage(self, use: _Use, from_ms: int, until_ms: int) -> Shortage | None:
+    def _capacity_shortage(self, use: _Use, from_ms: int, until_ms: int) -> LimitingSlot | None:
         bookings, times, spare = self._spare(use)
         is_short = (spare < use.amount) & _within(times, from_ms, until_ms)
         for at_ms in work.counted(times[is_short].tolist(), 5):
             if needed_by := _latest_active(bookings.where(bookings.slot == use.slot), at_ms):
-                return Shortage(Limit(at_ms, needed_by), use.slot, supplier=use.supplier)
+                return LimitingSlot(Limit(at_ms, needed_by), use.slot, supplier=use.supplier)
         return None
 
     def _quota_shortage(
         self, row: int, kind: int, amount: int, from_ms: int, until_ms: int
-    ) -> Shortage | None:
+    ) -> LimitingSlot | None:
         state = self._state
         quota = state.allocations.get(row, "quota")
         charge = checks.Charge(state.quotas.names[quota], "", ((kind, amount),), 1, 0)
@@ -168,7 +168,7 @@ class ExtensionTrial:
                 if rule.free >= amount or rule.rule == checks.AGENT:
                     continue
                 if needed_by := _latest_active(self._quota_bookings(rule.row, kind), at_ms):
-                    return Shortage(Limit(at_ms, needed_by), kind, quota=rule.row)
+                    return LimitingSlot(Limit(at_ms, needed_by), kind, quota=rule.row)
         return None
 
     def _usage_at(self, at_ms: int, quota: int, kind: int) -> int:

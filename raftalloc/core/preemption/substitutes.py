@@ -27,7 +27,7 @@ from raftalloc.core.model.scheduling.grades import preemptor_grade
 from raftalloc.core.placement.timeline import allocations_on, release_times, releases_of
 from raftalloc.core.preemption import eligibility
 from raftalloc.core.preemption.eligibility import Gangs, column
-from raftalloc.core.preemption.extensions import ExtensionTrial, Limit, Shortage
+from raftalloc.core.preemption.extensions import ExtensionTrial, Limit, LimitingSlot
 from raftalloc.core.preemption.labels import affinity_targets
 from raftalloc.core.preemption.notices import awaits_release
 from raftalloc.core.preemption.policy import Mode, VictimPolicy
@@ -108,7 +108,7 @@ class Substitutes:
         return needed
 
     def _candidates(
-        self, request: Queued, granted_ms: int, shortage: Shortage
+        self, request: Queued, granted_ms: int, shortage: LimitingSlot
     ) -> Iterator[list[int]]:
         """Yield the groups that relieve a shortage and that a request could preempt, lowest first."""
         rows, grades = self._holders(shortage)
@@ -132,7 +132,7 @@ class Substitutes:
         is_later = column(self._state, "granted_ms")[rows] > granted_ms
         return ~(is_later | eligibility.is_old_enough(self._state, rows) | self._is_notified[rows])
 
-    def _find_holders(self, shortage: Shortage) -> tuple[Column, Column]:
+    def _find_holders(self, shortage: LimitingSlot) -> tuple[Column, Column]:
         """Return the eligible rows that would still hold what is short, in order, and their grades."""
         state = self._state
         if state.reservations.by_id[shortage.limit.reservation_id].event.maintenance:
@@ -187,7 +187,7 @@ class Substitutes:
             return False
         return state.allocations.get(row, "preempt_ms") <= notice_deadline_ms(state, limit)
 
-    def _may_preempt(self, request: Queued, group: list[int], shortage: Shortage) -> bool:
+    def _may_preempt(self, request: Queued, group: list[int], shortage: LimitingSlot) -> bool:
         """Check the hourly cap and the nominal quotas, given the substitutes so far."""
         state = self._state
         count = self._hourly_counts[self._agent_type(group[0])] + len(group)

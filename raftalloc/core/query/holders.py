@@ -41,7 +41,7 @@ _LIMIT_CHECK_COST: Final = 40
 _AMOUNT_MAX: Final = (1 << 63) - 1
 
 
-class Shortage(NamedTuple):
+class ScarceKind(NamedTuple):
     """A kind that is short in the fleet, in a quota's subtree, or for one agent of that quota.
 
     Attributes:
@@ -75,7 +75,7 @@ class Holder(NamedTuple):
 
 def find_shortage(
     state: State, command: Allocate, origin: Origin, rejection: Rejection
-) -> Shortage | None:
+) -> ScarceKind | None:
     """Return the shortage behind a rejection, or None if a release would not help."""
     if rejection.code not in (rejections.NO_CAPACITY, rejections.QUOTA_EXCEEDED):
         return None
@@ -83,19 +83,19 @@ def find_shortage(
     kind = requested_kind(next(kinds, command.demand[0][0]))
     if rejection.code == rejections.NO_CAPACITY:
         if state.kinds.scope(kind) != PROVIDER:
-            return Shortage(kind)
+            return ScarceKind(kind)
         return fleet_shortage(state, to_queued(state, command, origin), kind)
     is_per_agent = rejection.field.startswith("agent_id")
-    return Shortage(kind, rejection.subject, command.agent_id if is_per_agent else "")
+    return ScarceKind(kind, rejection.subject, command.agent_id if is_per_agent else "")
 
 
-def fleet_shortage(state: State, queued: Queued, kind: str) -> Shortage:
+def fleet_shortage(state: State, queued: Queued, kind: str) -> ScarceKind:
     """Return the shortage of a kind on the providers that a request may use, or on all nodes."""
     demand = compile_request(state, queued)
     column = state.kinds.column(kind)
     if isinstance(demand, str) or column not in dict(demand.provider_parts):
-        return Shortage(kind)
-    return Shortage(kind, suppliers=offering_providers(state, demand, column).tobytes())
+        return ScarceKind(kind)
+    return ScarceKind(kind, suppliers=offering_providers(state, demand, column).tobytes())
 
 
 def offering_providers(state: State, demand: Demand, column: int) -> Column:
@@ -112,7 +112,7 @@ def scan_cost(state: State) -> int:
 
 
 def largest_holders(
-    state: State, shortage: Shortage, requester: str, view: TenantView | None
+    state: State, shortage: ScarceKind, requester: str, view: TenantView | None
 ) -> list[Holder]:
     """Return the largest visible holders, and then the agent `requester` if it holds less."""
     work.spend(scan_cost(state))
@@ -132,7 +132,7 @@ def largest_holders(
     return [_summarize(state, rows[mask], amounts[mask]) for mask in masks]
 
 
-def largest_agent_type(state: State, shortage: Shortage, view: TenantView | None) -> str | None:
+def largest_agent_type(state: State, shortage: ScarceKind, view: TenantView | None) -> str | None:
     """Return the agent type that holds the most, or None. All hidden ones count as one, named ""."""
     work.spend(scan_cost(state))
     rows, amounts = _holdings(state, shortage, view=None)
@@ -153,7 +153,7 @@ def _sum_by(groups: Column, amounts: Column) -> Column:
     return totals
 
 
-def all_holders_wait(state: State, shortage: Shortage) -> bool:
+def all_holders_wait(state: State, shortage: ScarceKind) -> bool:
     """Return whether a kind has holders, and each has a pending request for more of it."""
     work.spend(scan_cost(state))
     rows, _ = _holdings(state, shortage, view=None)
@@ -162,7 +162,7 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     return bool(len(holders) and np.isin(holders, waiting).all())
 
 
-def is_ordinary_wait(state: State, shortage: Shortage) -> bool:
+def is_ordinary_wait(state: State, shortage: ScarceKind) -> bool:
     """Return whether something other than a deadlock explains why `all_holders_wait`.
 
     A holder with an end time releases by itself. A default ID or a per-agent limit suggests that an
@@ -204,7 +204,7 @@ def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
     return any(check_agent_limits(state, charge, chain))
 
 
-def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:
+def _holdings(state: State, shortage: ScarceKind, view: TenantView | None) -> tuple[Column, Column]:
     """Return the rows of the visible allocations that add to a shortage, and their amounts."""
     table = state.allocations.table
     columns = table.columns
@@ -222,7 +222,7 @@ def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tupl
     return rows, amounts[rows]
 
 
-def _amounts(state: State, shortage: Shortage) -> Column:
+def _amounts(state: State, shortage: ScarceKind) -> Column:
     """Return each allocation row's amount of a shortage's kind, on its suppliers and models."""
     table = state.allocations.table
     columns = table.columns

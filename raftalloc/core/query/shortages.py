@@ -24,7 +24,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.roles import blocking_role
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.query.explain import quota_shortfalls
-from raftalloc.core.query.holders import Shortage, offering_providers
+from raftalloc.core.query.holders import ScarceKind, offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.state.fleet.matrix import exact_sum
@@ -77,7 +77,7 @@ class Survey:
         self._view = view
         self.by_slot = count_waiters(state, state.queue.columns.fields().slot, self._visible())
         self.is_partial = len(self.by_slot) > BUCKETS_MAX
-        self.shortages: dict[Shortage, Contention] = {}
+        self.shortages: dict[ScarceKind, Contention] = {}
         slots = sorted(self._take_turns(), key=lambda slot: slot != first_slot)
         behind = []
         for slot in islice(slots, BUCKETS_MAX):
@@ -88,7 +88,7 @@ class Survey:
         for slot in behind if self.shortages else ():
             self._add(slot, self._find_contested(bucket_head(state, slot)))
 
-    def of_request(self, queued: Queued) -> list[Shortage]:
+    def of_request(self, queued: Queued) -> list[ScarceKind]:
         """Return the shortages of a pending or hypothetical request, and add the missing ones."""
         return self._find_lacking(queued) or self._find_contested(queued)
 
@@ -109,13 +109,13 @@ class Survey:
             turns[slot] = by_shape[shape] = by_shape.get(shape, 0) + 1
         return sorted(turns, key=turns.__getitem__)
 
-    def _add(self, slot: int, shortages: list[Shortage]) -> None:
+    def _add(self, slot: int, shortages: list[ScarceKind]) -> None:
         for shortage in shortages:
             found = self.shortages[shortage]
             found.slots.append(slot)
             found.waiters = found.waiters.plus(self.by_slot[slot])
 
-    def _find_lacking(self, queued: Queued) -> list[Shortage]:
+    def _find_lacking(self, queued: Queued) -> list[ScarceKind]:
         state = self._state
         rules = dict(_exceeded_rules(state, queued))
         supplies = (each for each, is_short in _supplies(state, queued) if is_short)
@@ -125,10 +125,10 @@ class Survey:
                 self.shortages[each] = Contention(rules.get(each) or _supply_usage(state, each))
         return [each for each in lacking if each in self.shortages]
 
-    def _find_contested(self, queued: Queued) -> list[Shortage]:
+    def _find_contested(self, queued: Queued) -> list[ScarceKind]:
         return [each for each in dict(_supplies(self._state, queued)) if each in self.shortages]
 
-    def _sees(self, shortage: Shortage) -> bool:
+    def _sees(self, shortage: ScarceKind) -> bool:
         if self._view is None:
             return True
         if shortage.quota:
@@ -136,7 +136,7 @@ class Survey:
         return all(map(self._view.sees_pool, supplier_pools(self._state, shortage)))
 
 
-def supplier_pools(state: State, shortage: Shortage) -> list[str]:
+def supplier_pools(state: State, shortage: ScarceKind) -> list[str]:
     rows = work.counted(shortage.supplier_rows.tolist(), 1)
     return list(dict.fromkeys(map(state.fleet.pool, rows)))
 
@@ -155,20 +155,20 @@ def count_waiters(state: State, groups: Column, selected: Mask | slice) -> dict[
     return {group: Waiters(counts.item(group), oldest_ms.item(group)) for group in found}
 
 
-def short_providers(state: State, queued: Queued) -> Iterator[Shortage]:
+def short_providers(state: State, queued: Queued) -> Iterator[ScarceKind]:
     """Yield the kinds of which the providers that a request may use have too little."""
     for _, demand, members in _demands(state, queued):
         yield from (each for each, is_short in _providers(state, demand, members) if is_short)
 
 
-def _exceeded_rules(state: State, queued: Queued) -> Iterator[tuple[Shortage, Usage]]:
+def _exceeded_rules(state: State, queued: Queued) -> Iterator[tuple[ScarceKind, Usage]]:
     if queued.reservation_id or state.recovery.paused_index:
         return
     for option, demand in feasibility.known_choices(state, queued):
         members = feasibility.required_members(state, option)
         for each in quota_shortfalls(state, option, demand, members, None):
             blocker = checks.to_blocker(state, each)
-            shortage = Shortage(blocker.kind, blocker.subject, rule=each.rule)
+            shortage = ScarceKind(blocker.kind, blocker.subject, rule=each.rule)
             yield shortage, Usage(each.limit - each.free - each.booked, each.limit, each.booked)
 
 
@@ -185,7 +185,7 @@ def _demands(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand, int
         yield option, demand, members
 
 
-def _supplies(state: State, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
+def _supplies(state: State, queued: Queued) -> Iterator[tuple[ScarceKind, bool]]:
     """Yield each requested kind with its possible suppliers, and whether they have too little."""
     for option, demand, members in _demands(state, queued):
         yield from _providers(state, demand, members)
@@ -193,18 +193,18 @@ def _supplies(state: State, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
             yield from _nodes(state, demand, members, option.terms.gpu_memory_mib)
 
 
-def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[Shortage, bool]]:
+def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[ScarceKind, bool]]:
     fleet = state.fleet
     for column, amount in demand.provider_parts:
         if len(rows := offering_providers(state, demand, column)):
             fitting = (fleet.matrix.free[rows, column] // amount).clip(0, members)
-            shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
+            shortage = ScarceKind(state.kinds.names[column], suppliers=rows.tobytes())
             yield shortage, bool(fitting[fleet.is_ready[rows]].sum() < members)
 
 
 def _nodes(
     state: State, demand: Demand, members: int, card_mib: int
-) -> Iterator[tuple[Shortage, bool]]:
+) -> Iterator[tuple[ScarceKind, bool]]:
     fleet = state.fleet
     is_usable = eligible_nodes(state, demand) & fleet.is_node
     work.spend(len(is_usable) // 8)
@@ -218,7 +218,7 @@ def _nodes(
         return
     fitting = {}
     for column, amount in demand.node_parts:
-        shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
+        shortage = ScarceKind(state.kinds.names[column], suppliers=rows.tobytes())
         counts = fleet.matrix.free[rows, column] // amount
         if shortage.kind == GPU:
             shortage = shortage._replace(models=demand.models)
@@ -233,7 +233,7 @@ def _nodes(
         yield each, total < members or (not fits and total == min(totals.values()))
 
 
-def _supply_usage(state: State, shortage: Shortage) -> Usage:
+def _supply_usage(state: State, shortage: ScarceKind) -> Usage:
     fleet = state.fleet
     rows = shortage.supplier_rows
     column = state.kinds.column(shortage.kind)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1.queue_pb2 import GetQueueResponse
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.query.holders import Shortage
+    from raftalloc.core.query.holders import ScarceKind
     from raftalloc.core.query.shortages import Usage
     from raftalloc.core.state.root import State
 
@@ -68,7 +68,7 @@ def waiting_slots(state: State, view: TenantView | None, shortage_id: str) -> se
     return {slot for each in found if _identify(each) == shortage_id for slot in found[each].slots}
 
 
-def _identify(shortage: Shortage) -> str:
+def _identify(shortage: ScarceKind) -> str:
     names = shortage.kind, shortage.quota, shortage.rule, *shortage.models
     return blake2b("\n".join(names).encode() + shortage.suppliers, digest_size=6).hexdigest()
 
@@ -76,7 +76,7 @@ def _identify(shortage: Shortage) -> str:
 def _to_proto(
     state: State,
     survey: Survey,
-    shortage: Shortage,
+    shortage: ScarceKind,
     view: TenantView | None,
     now_ms: int,
     requester: str = "",
@@ -116,7 +116,7 @@ def _to_proto(
     return line
 
 
-def _describe_subject(state: State, shortage: Shortage) -> str:
+def _describe_subject(state: State, shortage: ScarceKind) -> str:
     if shortage.quota:
         return _RULE_SUBJECTS.get(shortage.rule, "quota {}").format(shortage.quota)
     fleet = state.fleet
@@ -128,7 +128,7 @@ def _describe_subject(state: State, shortage: Shortage) -> str:
     return f"{len(rows):,} nodes" + (f" in pool {pool}" if pool and not others else "")
 
 
-def _describe_usage(shortage: Shortage, usage: Usage) -> str:
+def _describe_usage(shortage: ScarceKind, usage: Usage) -> str:
     used = _format_amount(shortage.kind, usage.used)
     text = f"{used} of {_describe_capacity(shortage, usage.capacity)}"
     if usage.reserved:
@@ -136,7 +136,7 @@ def _describe_usage(shortage: Shortage, usage: Usage) -> str:
     return text
 
 
-def _describe_capacity(shortage: Shortage, amount: int) -> str:
+def _describe_capacity(shortage: ScarceKind, amount: int) -> str:
     """Format an amount as `20 connections`, `8 A100 GPUs` or `100 GB of disk.ssd`."""
     kind, _, model = shortage.kind.partition(":")
     number = _format_amount(kind, amount)
