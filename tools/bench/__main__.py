@@ -33,6 +33,7 @@ from tools.bench.core import (
 )
 from tools.bench.figures import Figures
 from tools.bench.observability import analytics, audit, telemetry, ui
+from tools.bench.peers.peer import PeerFailed
 from tools.bench.profiling import machine
 from tools.bench.registry import Bench, Context
 from tools.bench.replica import (
@@ -50,6 +51,7 @@ from tools.bench.replica import (
 )
 from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, quality
+from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
 from tools.bench.throttling import proxy, throttle, waiters
 from tools.support.reporting import say, write
@@ -63,6 +65,7 @@ BENCHES: Final[dict[str, Bench]] = {
         floor,
         agents,
         busy,
+        semaphore,
         fleet,
         unary,
         batch,
@@ -110,7 +113,7 @@ STANDARD: Final = (
     "replay", "reads", "memory", "security",
 )  # fmt: skip
 """The default benchmarks. Most of them also measure `floor`."""
-FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)
+FAILURES: Final = (RaftallocError, ChildFailed, PeerFailed, AssertionError, OSError)
 """Errors that fail one benchmark without stopping the others."""
 RUNS: Final = 3
 SECONDS: Final = 3.0
@@ -206,8 +209,15 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         "--case",
         action="append",
         default=[],
-        choices=(*agents.CASES, *busy.CASES, *quality.CASES, *stall_cases.CASES, *analytics.CASES),
-        help="run only this case of `agents`, `busy`, `quality`, `stalls` or `analytics`; repeatable",
+        choices=(
+            *agents.CASES,
+            *busy.CASES,
+            *semaphore.CASES,
+            *quality.CASES,
+            *stall_cases.CASES,
+            *analytics.CASES,
+        ),
+        help="run only this case of `agents`, `busy`, `semaphore`, `quality`, `stalls` or `analytics`; repeatable",
     )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
     parser.add_argument("--runs", type=int, default=RUNS, help=f"runs per case (default {RUNS})")

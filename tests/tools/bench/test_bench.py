@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -69,6 +70,17 @@ def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
     figures = run_bench("proxy")["proxy"]
     for name in "proxy_rate", "bare_rate", "memory_50_streams_1KB_prompts":
         assert figures[name]["median"] > 0
+
+
+@pytest.mark.cluster
+@pytest.mark.heavy
+@pytest.mark.timeout(200)
+def test_semaphore_benchmark_measures_both_cluster_sizes(run_bench):
+    report = run_bench("semaphore", "--case", "100ms")
+    for cluster in "one replica", "three replicas":
+        figures = report[f"semaphore, {cluster}"]
+        assert all(figure["median"] > 0 for figure in figures.values())
+        assert figures["100ms_grants"]["max"] <= 40
 
 
 @pytest.mark.cluster
@@ -230,3 +242,8 @@ def test_machine_description_and_process_cpu_time(tmp_path):
     assert result["python"].startswith("3.")
     assert machine.cpu_seconds(os.getpid()) > 0
     assert machine.cpu_seconds(2**22 + 1) == 0.0, "no such process"
+
+
+def test_precise_cpu_time_agrees_with_the_process_clock(monkeypatch):
+    monkeypatch.setattr(machine, "child_pids", lambda _pid: [])
+    assert time.process_time() <= machine.precise_cpu_seconds(os.getpid()) <= time.process_time()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,12 @@ def cpu_seconds(pid: int, *, children: bool = True) -> float:
     except OSError:
         return 0.0
     return own + sum(cpu_seconds(child) for child in below if children)
+
+
+def precise_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a live process and its descendants, without rounding to 10 ms ticks."""
+    clock = ~pid << 3 | 2  # Linux's result for clock_getcpuclockid(3), which Python lacks.
+    return time.clock_gettime(clock) + sum(map(precise_cpu_seconds, child_pids(pid)))
 
 
 def thread_seconds(pid: int, name: str) -> float:
