@@ -38,13 +38,14 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
     job = [*shlex.split(run.partition(" -- ")[0])[1:], "--", "echo", "ran"]
     program = code_blocks("python")[1]
     try:
-        cli(f"{up} --any-ports")
+        assert len(cli(f"{up} --any-ports")["replicas"]) == 1
         cli(register)
         assert subprocess.check_output([*CLI, *job], text=True) == "ran\n"
         printed = subprocess.check_output([sys.executable, "-c", program], text=True)
         assert printed.startswith("granted on ")
         assert not Path("raftalloc-data").exists()
         cli("raftalloc up --detach")
+        assert "keeps its size of 1" in raftalloc("up", "--detach", "--replicas", "3").stderr
 
         # Once this node is lost, the timeout has also passed since the example's last heartbeat.
         cli("raftalloc node register silent cache=1 --heartbeat")
@@ -56,5 +57,10 @@ def test_cluster_still_grants_after_the_examples_and_a_heartbeat_timeout(
         assert "node silent is lost" in error["message"]
         cli(re.findall(r"`(.+?)`", error["remedy"])[-1])
         cli("raftalloc submit cache=1")
+
+        # The guides start with a plain `up`.
+        cli("raftalloc down")
+        assert len(cli("raftalloc up --detach --register")["replicas"]) == 1
+        cli("raftalloc submit db_connections=4")
     finally:
         raftalloc("down")

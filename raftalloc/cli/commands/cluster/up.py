@@ -195,6 +195,9 @@ def _find_or_create_cluster(
                 f"{directory} is running with {existing.config.path}; run `raftalloc down` first"
             )
         existing.config = load_connection(existing.config.path)  # Report a mistake in the file.
+        if replicas not in (None, len(existing.replica_ids)):
+            warning = f"warning: the running cluster keeps its size of {len(existing.replica_ids)}"
+            output.print_line(warning, note="--replicas applies only to a new one", error=True)
         return existing
     if config is not None:
         return LocalCluster.from_config(directory, config)
