@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import typer
 from typer.core import TyperCommand, TyperGroup
-from typer.main import get_group
+from typer.main import get_command, get_group
 
 from raftalloc.base.installation import require_complete
-from raftalloc.cli import aliases, output
+from raftalloc.cli import aliases, help_page, output
 from raftalloc.cli.plain_values import add_shortcuts
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
 
@@ -232,6 +232,7 @@ class LazyCommandGroup(TyperGroup):
             for name, spec in specs.items()
         }
         super().__init__(**{**kwargs, "commands": placeholders})
+        help_page.install(self)
 
     def get_params(self, context: Any) -> Any:
         return _adjust_flags(super().get_params(context))
@@ -324,6 +325,7 @@ def load(name: str) -> Any:
     for each in walk(loaded):
         _adjust_flags(each.get_params(typer.Context(each, help_option_names=HELP_OPTIONS)))
         add_shortcuts(each)
+        help_page.install(each)
     return loaded
 
 
@@ -334,12 +336,18 @@ def walk(command: Any) -> Iterator[Any]:
         yield from walk(subcommand)
 
 
+def build_program(app: typer.Typer) -> Any:
+    """Return the Click command of an app that is not under `raftalloc`, with the same style of help."""
+    program = get_command(app)
+    for each in walk(program):
+        help_page.install(each)
+    return program
+
+
 def _adjust_flags(parameters: list[Any]) -> list[Any]:
     for parameter in parameters:
-        if getattr(parameter, "is_flag", False):
-            parameter.metavar = ""  # `<bool>` would suggest that the flag takes a value.
-            if not parameter.expose_value:  # Typer would import pydantic to convert None.
-                parameter.default = False
+        if getattr(parameter, "is_flag", False) and not parameter.expose_value:
+            parameter.default = False  # Typer would import pydantic to convert None.
     return parameters
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc import errors
 from raftalloc.api.v1 import options_pb2
+from raftalloc.cli import help_page
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import load_all
 from raftalloc.core.model import events, rejections
@@ -76,20 +77,7 @@ def walk_commands(commands: Mapping[str, Any], prefix: str = "") -> Iterator[tup
 
 def parameter_row(parameter: Any) -> Row:
     """Return the syntax and description of an option or argument."""
-    syntax = parameter.metavar or parameter.name.upper()
-    if parameter.param_type_name == "option":
-        flags = ", ".join([*parameter.opts, *parameter.secondary_opts])
-        syntax = flags if parameter.is_flag else f"{flags} {parameter.metavar or 'VALUE'}"
-    elif parameter.nargs == -1 and "..." not in syntax:
-        syntax += "..."
-    notes = [parameter.help or ""]
-    if parameter.required:
-        notes.append("Required.")
-    elif parameter.default and parameter.show_default:
-        notes.append(f"Default: `{parameter.default}`.")
-    if parameter.envvar:
-        notes.append(f"Environment: `{parameter.envvar}`.")
-    return f"`{syntax}`", " ".join(notes)
+    return f"`{help_page.format_syntax(parameter)}`", help_page.describe(parameter, quote="`")
 
 
 def cli_page() -> Iterator[str]:

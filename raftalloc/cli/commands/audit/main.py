@@ -49,6 +49,7 @@ def log(
             "-n",
             min=0,
             show_default=False,
+            metavar="N",
             help="Show only this many of the latest records; 0 for all. "
             f"Default: {TABLE_RECORDS} in a table without --since, otherwise all.",
         ),

@@ -32,7 +32,7 @@ def create(
     ttl: Annotated[
         str, typer.Option("--ttl", metavar="DURATION", help="Lifetime, at most 366 days.")
     ] = "24h",
-    description: Annotated[str, typer.Option(help="The token's purpose.")] = "",
+    description: Annotated[str, typer.Option(metavar="TEXT", help="The token's purpose.")] = "",
     budget: Annotated[
         list[str] | None,
         typer.Option(
@@ -44,7 +44,7 @@ def create(
 ) -> None:
     """Issue a token that has a principal's bindings, and print it once.
 
-    Only the token goes to stdout: RAFTALLOC_TOKEN=$(raftalloc auth token create alice).
+    Only the token goes to stdout: `RAFTALLOC_TOKEN=$(raftalloc auth token create alice)`.
     """
     ttl_ms = parse_duration(ttl, field="ttl")
     if budget:

@@ -46,9 +46,9 @@ def list_(connection: Connection) -> None:
 def add(
     connection: Connection,
     replica_id: ReplicaId,
-    raft: Annotated[str, typer.Option("--raft", help="Raft address, as host:port.")],
-    grpc: Annotated[str, typer.Option("--grpc", help="gRPC API address, as host:port.")],
-    http: Annotated[str, typer.Option("--http", help="HTTP address, as host:port.")],
+    raft: Annotated[str, typer.Option("--raft", metavar="HOST:PORT", help="Raft address.")],
+    grpc: Annotated[str, typer.Option("--grpc", metavar="HOST:PORT", help="gRPC API address.")],
+    http: Annotated[str, typer.Option("--http", metavar="HOST:PORT", help="HTTP address.")],
     wait: Wait = 60.0,
 ) -> None:
     """Add a replica to the cluster.

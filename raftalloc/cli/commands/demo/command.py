@@ -22,6 +22,7 @@ from raftalloc.cli.connection import exit_on_error, local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.cli.output import Exit
 from raftalloc.cli.plain_values import NUMBER_MAX
+from raftalloc.cli.registry import build_program
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import InvalidRequest
 
@@ -117,7 +118,7 @@ def main() -> None:
     """Run the demo as a standalone program."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     app.command()(script)
-    app(prog_name="scripts/demo")
+    build_program(app)(prog_name="scripts/demo")
 
 
 def run_demo(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:

@@ -348,7 +348,9 @@ def delegate_budget(
             metavar="TOKEN", help="Delegate from the existing delegation with this token."
         ),
     ] = "",
-    ttl: Annotated[str, typer.Option(help="Time until the unspent amount is returned.")] = "1d",
+    ttl: Annotated[
+        str, typer.Option(metavar="DURATION", help="Time until the unspent amount is returned.")
+    ] = "1d",
 ) -> None:
     """Delegate part of a budget and print its token.
 

@@ -90,7 +90,11 @@ def release(
     request_id: Annotated[
         int,
         typer.Option(
-            "--request", min=0, show_default=False, help="Release all allocations of this request."
+            "--request",
+            min=0,
+            show_default=False,
+            metavar="ID",
+            help="Release all allocations of this request.",
         ),
     ] = 0,
     agent: Annotated[
@@ -250,11 +254,17 @@ def list_allocations(
     connection: Connection,
     agent: Annotated[str, typer.Option("--agent", "-a", help="Filter by agent ID.")] = "",
     agent_type: Annotated[str, typer.Option("--type", help="Filter by agent type.")] = "",
-    under: Annotated[str, typer.Option(help="Filter by quota, including its descendants.")] = "",
-    search: Annotated[str, typer.Option(help="Filter by part of an agent or workflow ID.")] = "",
+    under: Annotated[
+        str, typer.Option(metavar="QUOTA", help="Filter by quota, including its descendants.")
+    ] = "",
+    search: Annotated[
+        str, typer.Option(metavar="TEXT", help="Filter by part of an agent or workflow ID.")
+    ] = "",
     workflow: Annotated[str, typer.Option("--workflow", "-w", help="Filter by workflow ID.")] = "",
     node: Annotated[str, typer.Option(help="Filter by node or provider ID.")] = "",
-    request_id: Annotated[int, typer.Option("--request", help="Filter by request ID.")] = 0,
+    request_id: Annotated[
+        int, typer.Option("--request", metavar="ID", help="Filter by request ID.")
+    ] = 0,
     state: Annotated[
         State, typer.Option(case_sensitive=False, help="Filter by state.")
     ] = State.ANY,

@@ -43,7 +43,8 @@ class QueueOptions:
     ageing: Annotated[
         str,
         typer.Option(
-            help="Wait per priority class after which a starved request goes first, such as 30m; 0 disables ageing."
+            metavar="DURATION",
+            help="Wait per priority class after which a starved request goes first, such as 30m; 0 disables ageing.",
         ),
     ] = ""
     backfill: Annotated[
@@ -73,10 +74,16 @@ class QueueOptions:
         ),
     ] = None
     grace: Annotated[
-        str, typer.Option(help="Time before a preempted allocation is ended, such as 30s.")
+        str,
+        typer.Option(
+            metavar="DURATION", help="Time before a preempted allocation is ended, such as 30s."
+        ),
     ] = ""
     min_run: Annotated[
-        str, typer.Option(help="Minimum run time before an allocation can be preempted.")
+        str,
+        typer.Option(
+            metavar="DURATION", help="Minimum run time before an allocation can be preempted."
+        ),
     ] = ""
     preemptions_per_hour: Annotated[
         int | None,
@@ -179,7 +186,11 @@ def prioritize(
     request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
     priority: Annotated[
         arguments.Priority,
-        typer.Argument(metavar="PRIORITY", case_sensitive=False, help="The new priority."),
+        typer.Argument(
+            metavar="PRIORITY",
+            case_sensitive=False,
+            help="The new priority: low, medium, high or critical.",
+        ),
     ],
 ) -> None:
     """Change the priority of a pending request, which keeps its ID and its age."""

@@ -132,7 +132,7 @@ def run(
         list[str],
         typer.Argument(
             metavar="KIND=AMOUNT... -- COMMAND",
-            help="Resources to hold, then the command, such as cpu=2 gpu=1 -- python train.py.",
+            help="Resources to hold, then the command, such as `cpu=2 gpu=1 -- python train.py`.",
         ),
     ],
     options: JobRequestOptions,

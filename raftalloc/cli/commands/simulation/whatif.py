@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from typer.main import get_command
 
 from raftalloc.api.v1 import (
     allocator_pb2,
@@ -52,7 +51,7 @@ from raftalloc.cli.option_groups import (
     option_for_field,
     with_flat_signature,
 )
-from raftalloc.cli.registry import strip_error_prefix
+from raftalloc.cli.registry import build_program, strip_error_prefix
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import parse_adjustment
@@ -315,7 +314,7 @@ def parse_steps(
 
 def _parse_step(number: int, words: list[str]) -> Step:
     try:
-        step = get_command(_app).main(words, prog_name="step", standalone_mode=False)
+        step = build_program(_app).main(words, prog_name="step", standalone_mode=False)
     except InvalidRequest as error:
         field = f"step {number} ({words[0]}): {option_for_field(error.field, _steps[words[0]])}"
         raise InvalidRequest(field, error.problem, error.remedy) from error
