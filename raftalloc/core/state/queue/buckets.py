@@ -233,6 +233,7 @@ class QueueBuckets:
         self.kind_set = np.zeros(_SLOTS_MIN, np.int64)
         self.shape = np.zeros(_SLOTS_MIN, np.int64)  # `kind_set` and `selector` as one number.
         self._groups = StringPool()
+        self._type_count = 0
         self._types = StringPool()
         # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
@@ -343,9 +344,7 @@ class QueueBuckets:
 
     def agent_type_count(self) -> int:
         """Count the agent types that have pending requests."""
-        # Exclude the pool's permanent empty string. Skip the scan if the queue is empty, as it
-        # usually is.
-        return self._types.count() - 1 if self.by_key else 0
+        return self._type_count
 
     def agent_types(self, slots: SlotMask) -> list[str]:
         """Return the distinct agent types of some buckets."""
@@ -523,6 +522,8 @@ class QueueBuckets:
         self.priority[slot] = queued.priority
         self.subpriority[slot] = queued.terms.subpriority
         self.order_fields[:, slot] = field_values(queued)
+        if queued.agent_type and not self.has_agent_type(queued.agent_type):
+            self._type_count += 1
         self.agent_type[slot] = self._types.acquire(queued.agent_type)
         # The family is the bucket key without the amounts, numbered through its text.
         family = [
@@ -574,7 +575,9 @@ class QueueBuckets:
         self.status[slot] = EMPTY
         self.quota_row[slot] = -1
         self.candidate[slot] = _NO_CANDIDATE
-        self._types.release(int(self.agent_type[slot]))
+        self._types.release(self.agent_type.item(slot))
+        if not self._types.is_referenced(self.agent_type.item(slot)):
+            self._type_count -= 1
         self._types.sweep()
         for numbers in (self.family, self.selector, self.spender, self.kind_set):
             self._groups.release(numbers.item(slot))

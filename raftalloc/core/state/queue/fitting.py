@@ -23,7 +23,20 @@ def _mark_in_loop(
     useful: Mask,
 ) -> None:
     """Set `fits` where a bucket fits a node, and `useful` for the nodes that fit any. Both start false."""
+    if not len(slots):
+        return
+    # In a full fleet, most nodes lack even the smallest need of some kind.
+    useful[:] = True
+    for kind in kinds:
+        smallest = needs[slots[0], kind]
+        for slot in slots:
+            smallest = min(smallest, needs[slot, kind])
+        for line in range(len(rows)):
+            useful[line] &= smallest <= max(free[rows[line], kind], 0)
     for line in range(len(rows)):
+        if not useful[line]:
+            continue
+        useful[line] = False
         for position in range(len(slots)):
             for kind in kinds:
                 # Negative free capacity must not block buckets that do not request that kind.

@@ -68,7 +68,10 @@ def current(state: State) -> ShortageIndex:
 
 def follow(state: State) -> None:
     """Bring the index up to date, unless no rank depends on it or did before the last change."""
-    if may_exist(state) or (applies(state) and not cached(state)):
+    index = cached(state)
+    if index and index.is_current(state):
+        return
+    if may_exist(state) or (not index and applies(state)):
         current(state)
 
 
