@@ -13,6 +13,9 @@ PACKED_BYTES_MAX: Final = 1 << 20
 """The size up to which calls or results share a message."""
 DELAY_MS_MAX: Final = 250
 """The longest that a background call waits for others."""
+REPLY_WAIT: Final = "raftalloc-reply-wait"
+"""Request metadata: the milliseconds for which the reply to a queued `Allocate` may wait for its grant."""
+REPLY_WAIT_MS_MAX: Final = 1_500
 FOLLOWED_IDS_MAX: Final = 2_000
 """Allocations per `Notices.Follow`, which then fits the smallest `limits.message_bytes`."""
 FOLLOWED_SESSIONS_MAX: Final = 16

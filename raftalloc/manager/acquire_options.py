@@ -9,9 +9,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
+from functools import lru_cache
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,
     check_host_size,
@@ -39,11 +41,11 @@ from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1 import allocator_pb2
     from raftalloc.client.client import Client
 
 _REQUEST_FIELDS: Final = tuple(field.name for field in fields(ResourceRequest))
 _OWN_OPTIONS: Final = ("local", "node_id", "pool", "provider", "cancel_on_loss", "on_notice")
+_IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None), Priority})
 _PROGRAM_LENGTH_MAX: Final = 48
 _OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
 
@@ -90,7 +92,7 @@ class AcquireOptions(TypedDict, total=False):
 
 def build_message(resources: object, options: Mapping[str, Any]) -> allocator_pb2.AllocateRequest:
     """Validate all arguments of `acquire`, and return the request."""
-    message = _build_request(resources, options).to_message()
+    message = _convert(resources, options)
     check_bool(options.get("cancel_on_loss", False), "cancel_on_loss")
     if not (options.get("on_notice") is None or callable(options["on_notice"])):
         raise InvalidRequest("on_notice", "is not callable", "pass a function of the allocation")
@@ -155,6 +157,23 @@ async def warn_of_ignored_constraints(client: Client) -> None:
             )
 
 
+def _convert(resources: object, options: Mapping[str, Any]) -> allocator_pb2.AllocateRequest:
+    """Convert the request's own fields. A loop usually repeats them, so immutable ones are cached."""
+    if resources is not None or not _IMMUTABLE_TYPES.issuperset(map(type, options.values())):
+        return _build_request(resources, options).to_message()
+    return allocator_pb2.AllocateRequest.FromString(_serialize(_script(), **options))
+
+
+@lru_cache(maxsize=256, typed=True)
+def _serialize(_script: str, /, **options: Any) -> bytes:
+    """The script is part of the cache key, because it decides the default agent."""
+    return _build_request(None, options).to_message().SerializeToString()
+
+
+def _script() -> str:
+    return sys.argv[0] if sys.argv else ""
+
+
 def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceRequest:
     """Sort the arguments of `acquire` into request fields and amounts."""
     settings: dict[str, Any] = {"lease_ttl": DEFAULT_LEASE_TTL_S}
@@ -201,7 +220,7 @@ def _build_request(resources: object, options: Mapping[str, Any]) -> ResourceReq
 
 def default_agent_id() -> str:
     """Name the agent after the program. The prefix keeps `research.py` out of the quota `research`."""
-    path = PurePath(sys.argv[0] if sys.argv else "")
+    path = PurePath(_script())
     program = path.parent.name if path.stem == "__main__" else path.stem
     words = (
         []

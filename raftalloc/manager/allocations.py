@@ -12,7 +12,14 @@ from raftalloc.api.v1 import (
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP
 from raftalloc.client.handles.own_quota import find_own_quota
-from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unpin, uses_node
+from raftalloc.client.handles.pinning import (
+    HOSTNAME_KEY,
+    depends_on_providers,
+    needs_node,
+    pin,
+    unpin,
+    uses_node,
+)
 from raftalloc.client.handles.reuse import reuse_error
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
@@ -229,8 +236,10 @@ class AllocationMixin(ManagerBase):
         session = connection.background
         deadline = WaitDeadline.of(session.client, message, now=connection.thread.loop.time)
         is_pinned = options.get("local") and needs_node(message)
-        if is_pinned and not await session.call(
-            deadline.read(lambda: uses_node(session.client, message))
+        if (
+            is_pinned
+            and depends_on_providers(message)
+            and not await session.call(deadline.read(lambda: uses_node(session.client, message)))
         ):
             unpin(message)
         elif is_pinned and (hostname := connection.tracked_hostname):

@@ -130,9 +130,14 @@ class Call:
         authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
         scope: The part of the cluster that the response may reveal.
         delay_seconds: How long a background call may wait for others.
+        is_blocked: If set, new work may wait that long too, while this shows that it cannot start.
         refusal: Set for a retry that a limit has refused. Only stored outcomes may answer it.
         new_work_refusal: Set for a batch of which only the renewals, releases and retries may proceed.
         sender: The principal whose turn the call takes under load. It is not yet authenticated.
+        started_at: The monotonic time of the call's arrival.
+        held_at: When its work ended and its reply began to wait, after which it is neither load nor latency.
+        is_timed: Whether this replica can tell the call's latency from a wait.
+        hold_reply: Begins that wait. It is set for the calls of the intake loop.
         waker: Resumes the call. It is set once the intake loop has started the call.
     """
 
@@ -150,9 +155,14 @@ class Call:
     authority: Authority = UNRESTRICTED
     scope: Scope = CLUSTER_WIDE
     delay_seconds: float = 0
+    is_blocked: Callable[[], bool] | None = None
     refusal: Overloaded | None = None
     new_work_refusal: Overloaded | None = None
     sender: str = ""
+    started_at: float = 0
+    held_at: float | None = None
+    is_timed: bool = True
+    hold_reply: Callable[[Call], None] = field(default=lambda _: None, repr=False, compare=False)
     waker: Waker = field(init=False, repr=False, compare=False)
 
     def view(self, state: State) -> TenantView | None:

@@ -302,12 +302,17 @@ class AllocateResponse(_message.Message):
     REPLAYED_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
     FOLLOW_ID_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     replayed: _builtins.bool
     """Whether this is the stored outcome of an earlier attempt with the same `Idempotency`."""
     follow_id: _builtins.int
     """The open `Notices.Follow` call to which the grant was added, or zero."""
+    waited_ms: _builtins.int
+    """The time that the request spent in the queue before this reply. With the metadata
+    `raftalloc-reply-wait`, the reply to a queued request waits briefly for its grant.
+    """
     @_builtins.property
     def granted(self) -> Global___Granted: ...
     @_builtins.property
@@ -328,10 +333,11 @@ class AllocateResponse(_message.Message):
         replayed: _builtins.bool = ...,
         columns: Global___ApplyResponse | None = ...,
         follow_id: _builtins.int = ...,
+        waited_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "granted", b"granted", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "follow_id", b"follow_id", "granted", b"granted", "index", b"index", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected", "replayed", b"replayed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "follow_id", b"follow_id", "granted", b"granted", "index", b"index", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected", "replayed", b"replayed", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["granted", "queued", "rejected"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/calls.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\"\\\n\x10MultiplexRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.raftalloc.api.v1.UnaryCall\x12\x0e\n\x06\x63\x61ncel\x18\x02 \x03(\x03\x12\x0c\n\x04ping\x18\x03 \x01(\x08\"\xcc\x01\n\tUnaryCall\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\x12;\n\x08metadata\x18\x05 \x03(\x0b\x32).raftalloc.api.v1.UnaryCall.MetadataEntry\x12\x10\n\x08\x64\x65lay_ms\x18\x06 \x01(\x03\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x9b\x01\n\x11MultiplexResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.UnaryResult\x12\x19\n\x11message_bytes_max\x18\x02 \x01(\x03\x12\x0f\n\x07\x63losing\x18\x03 \x01(\x08\x12\x19\n\x11\x61\x63\x63\x65pts_forwarded\x18\x04 \x01(\x08\x12\x0f\n\x07members\x18\x05 \x03(\t\"\xba\x01\n\x0bUnaryResult\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\x05\x12\x0f\n\x07message\x18\x04 \x01(\t\x12=\n\x08trailers\x18\x05 \x03(\x0b\x32+.raftalloc.api.v1.UnaryResult.TrailersEntry\x1a/\n\rTrailersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32o\n\x05\x43\x61lls\x12\x66\n\tMultiplex\x12\".raftalloc.api.v1.MultiplexRequest\x1a#.raftalloc.api.v1.MultiplexResponse\"\x0c\x8a\xb5\x18\x08\x08\x03\x10\x01\x18\x01 \x01(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/calls.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\"\\\n\x10MultiplexRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.raftalloc.api.v1.UnaryCall\x12\x0e\n\x06\x63\x61ncel\x18\x02 \x03(\x03\x12\x0c\n\x04ping\x18\x03 \x01(\x08\"\xcc\x01\n\tUnaryCall\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\x12;\n\x08metadata\x18\x05 \x03(\x0b\x32).raftalloc.api.v1.UnaryCall.MetadataEntry\x12\x10\n\x08\x64\x65lay_ms\x18\x06 \x01(\x03\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb7\x01\n\x11MultiplexResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.UnaryResult\x12\x19\n\x11message_bytes_max\x18\x02 \x01(\x03\x12\x0f\n\x07\x63losing\x18\x03 \x01(\x08\x12\x19\n\x11\x61\x63\x63\x65pts_forwarded\x18\x04 \x01(\x08\x12\x0f\n\x07members\x18\x05 \x03(\t\x12\x1a\n\x12\x61\x63\x63\x65pts_reply_wait\x18\x06 \x01(\x08\"\xba\x01\n\x0bUnaryResult\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\x05\x12\x0f\n\x07message\x18\x04 \x01(\t\x12=\n\x08trailers\x18\x05 \x03(\x0b\x32+.raftalloc.api.v1.UnaryResult.TrailersEntry\x1a/\n\rTrailersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32o\n\x05\x43\x61lls\x12\x66\n\tMultiplex\x12\".raftalloc.api.v1.MultiplexRequest\x1a#.raftalloc.api.v1.MultiplexResponse\"\x0c\x8a\xb5\x18\x08\x08\x03\x10\x01\x18\x01 \x01(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,11 +45,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UNARYCALL_METADATAENTRY']._serialized_start=334
   _globals['_UNARYCALL_METADATAENTRY']._serialized_end=381
   _globals['_MULTIPLEXRESPONSE']._serialized_start=384
-  _globals['_MULTIPLEXRESPONSE']._serialized_end=539
-  _globals['_UNARYRESULT']._serialized_start=542
-  _globals['_UNARYRESULT']._serialized_end=728
-  _globals['_UNARYRESULT_TRAILERSENTRY']._serialized_start=681
-  _globals['_UNARYRESULT_TRAILERSENTRY']._serialized_end=728
-  _globals['_CALLS']._serialized_start=730
-  _globals['_CALLS']._serialized_end=841
+  _globals['_MULTIPLEXRESPONSE']._serialized_end=567
+  _globals['_UNARYRESULT']._serialized_start=570
+  _globals['_UNARYRESULT']._serialized_end=756
+  _globals['_UNARYRESULT_TRAILERSENTRY']._serialized_start=709
+  _globals['_UNARYRESULT_TRAILERSENTRY']._serialized_end=756
+  _globals['_CALLS']._serialized_start=758
+  _globals['_CALLS']._serialized_end=869
 # @@protoc_insertion_point(module_scope)

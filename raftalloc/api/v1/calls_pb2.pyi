@@ -96,12 +96,12 @@ class UnaryCall(_message.Message):
     """The time allowed for the call. Zero selects the server's limit."""
     delay_ms: _builtins.int
     """How long a renewal, usage report or heartbeat may wait to share a log entry or a forwarded
-    message. Values above 250 count as 250. The leader never delays a request for resources.
+    message. Values above 250 count as 250. It does not apply to a request for resources.
     """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Request metadata, up to 16 KiB: `raftalloc-read`, `raftalloc-request-id`, `raftalloc-target`,
-        `traceparent` and `tracestate`. Values are printable ASCII.
+        `raftalloc-reply-wait`, `traceparent` and `tracestate`. Values are printable ASCII.
         """
 
     def __init__(
@@ -133,12 +133,15 @@ class MultiplexResponse(_message.Message):
     CLOSING_FIELD_NUMBER: _builtins.int
     ACCEPTS_FORWARDED_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_REPLY_WAIT_FIELD_NUMBER: _builtins.int
     message_bytes_max: _builtins.int
     """In the first message, the size limit of a MultiplexRequest."""
     closing: _builtins.bool
     """Whether the replica is shutting down. It finishes the open calls and refuses new ones."""
     accepts_forwarded: _builtins.bool
     """In the first message to another replica, whether its calls may name their original callers."""
+    accepts_reply_wait: _builtins.bool
+    """In the first message, whether calls may have the metadata `raftalloc-reply-wait`."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnaryResult]:
         """The results of finished calls, in any order. A cancelled call may have none."""
@@ -157,10 +160,11 @@ class MultiplexResponse(_message.Message):
         closing: _builtins.bool = ...,
         accepts_forwarded: _builtins.bool = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
+        accepts_reply_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_forwarded", b"accepts_forwarded", "closing", b"closing", "members", b"members", "message_bytes_max", b"message_bytes_max", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_forwarded", b"accepts_forwarded", "accepts_reply_wait", b"accepts_reply_wait", "closing", b"closing", "members", b"members", "message_bytes_max", b"message_bytes_max", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

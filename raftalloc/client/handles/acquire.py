@@ -1,6 +1,6 @@
 """Submit an allocation request and wait for its outcome, rolling it back on any failure.
 
-The server returns `Queued` immediately, and a long poll delivers the grant; see `waiting`. On timeout,
+After a short wait, the reply has the grant. Otherwise a long poll delivers it; see `waiting`. On timeout,
 pending members are cancelled. If the call fails or is cancelled, granted members are also released.
 """
 
@@ -119,6 +119,7 @@ class Acquirer:
         on_queued: OnQueued | None,
         deadline: WaitDeadline,
     ) -> Decision:
+        sent_at = loop_time()
         if receipt.sender is None:
             await self._submit(request, receipt, deadline)
         else:
@@ -128,12 +129,15 @@ class Acquirer:
             refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
             return Decision((), refusal, 0.0, response.index, response.replayed)
         queued = queued_part(response)
+        # The reply to a retry cannot tell how long the first attempt has been queued.
+        is_queued_retry = response.replayed and response.waited_ms
+        waited = loop_time() - sent_at if is_queued_retry else response.waited_ms / 1000
         if queued is None:
             granted = tuple(response.granted.allocations)
             has_lapsed = response.replayed and all(
                 each.end_reason == LEASE_EXPIRED for each in granted
             )
-            return Decision(granted, None, 0.0, response.index, response.replayed, has_lapsed)
+            return Decision(granted, None, waited, response.index, response.replayed, has_lapsed)
         if on_queued is not None:
             on_queued(queued)
         decision = await self._await_outcome(request, response, queued, deadline)
@@ -158,10 +162,11 @@ class Acquirer:
         deadline: WaitDeadline,
     ) -> Decision:
         """Wait until a queued request is granted, withdrawn or timed out."""
-        started_at = loop_time()
+        held_s = response.waited_ms / 1000
+        started_at = loop_time() - held_s
         cancel_index = 0
         allocations = None
-        seconds = min(request.wait_ms / 1000, deadline.remaining_s + JOINING_GRACE_S)
+        seconds = min(request.wait_ms / 1000 - held_s, deadline.remaining_s + JOINING_GRACE_S)
         report = asyncio.create_task(self._reporter.report_later(request, queued))
         try:
             async with asyncio.timeout(seconds):

@@ -31,12 +31,12 @@ _log = logging.getLogger(__name__)
 
 
 class KeepAlive:
-    """Runs one renewal task per lease."""
+    """Runs one renewal task per lease. Most leases end before their first renewal, and need only a timer."""
 
     def __init__(self, renew: Renewal) -> None:
         """Use `renew(request, timeout_s)`, which must do its own retries. The timeout is the TTL."""
         self._renew = renew
-        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._renewals: dict[int, asyncio.Task[None] | asyncio.TimerHandle] = {}
 
     def start(
         self,
@@ -51,38 +51,44 @@ class KeepAlive:
         `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
         `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         """
-        if not allocation.lease_ttl_ms or allocation.id in self._tasks:
+        if not allocation.lease_ttl_ms or allocation.id in self._renewals:
             return
-        task = asyncio.get_running_loop().create_task(
-            self._run(allocation, on_renewal, on_loss, on_unconfirmed),
-            name=f"keep-alive-{allocation.id}",
-        )
-        self._tasks[allocation.id] = task
-        task.add_done_callback(lambda _: self._tasks.pop(allocation.id, None))
+        loop = asyncio.get_running_loop()
+        granted_at = loop.time()
+
+        def start_task() -> None:
+            renewing = self._run(allocation, granted_at, on_renewal, on_loss, on_unconfirmed)
+            task = loop.create_task(renewing, name=f"keep-alive-{allocation.id}")
+            self._renewals[allocation.id] = task
+            task.add_done_callback(lambda _: self._renewals.pop(allocation.id, None))
+
+        interval_s = renewal_interval(allocation.lease_ttl_ms / 1000)
+        self._renewals[allocation.id] = loop.call_later(interval_s, start_task)
 
     def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""
-        task = self._tasks.pop(allocation_id, None)
-        if task is not None:
-            task.cancel()
+        renewal = self._renewals.pop(allocation_id, None)
+        if renewal is not None:
+            renewal.cancel()
 
     @property
     def allocation_ids(self) -> frozenset[int]:
         """IDs of the allocations being renewed."""
-        return frozenset(self._tasks)
+        return frozenset(self._renewals)
 
     async def close(self) -> None:
         """Stop all renewals and let the leases expire."""
-        tasks = list(self._tasks.values())
-        self._tasks = {}
-        for task in tasks:
-            task.cancel()
-        if tasks:
+        renewals = list(self._renewals.values())
+        self._renewals = {}
+        for renewal in renewals:
+            renewal.cancel()
+        if tasks := [each for each in renewals if isinstance(each, asyncio.Task)]:
             await asyncio.wait(tasks)
 
     async def _run(
         self,
         allocation: types_pb2.Allocation,
+        granted_at: float,
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None],
@@ -92,8 +98,8 @@ class KeepAlive:
         ttl_s = allocation.lease_ttl_ms / 1000
         request = build_renew_request(allocation)
         loop = asyncio.get_running_loop()
-        sent_at = loop.time()
-        expiry = loop.call_later(ttl_s, on_unconfirmed)
+        sent_at = granted_at
+        expiry = loop.call_at(granted_at + ttl_s, on_unconfirmed)
         try:
             while True:
                 await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())

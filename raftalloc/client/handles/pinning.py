@@ -20,10 +20,16 @@ def needs_node(request: allocator_pb2.AllocateRequest) -> bool:
     return bool(_possible_node_kinds(request))
 
 
+def depends_on_providers(request: allocator_pb2.AllocateRequest) -> bool:
+    """Return whether only the cluster knows if a request needs a node."""
+    kinds = _possible_node_kinds(request)
+    return bool(kinds) and all(map(has_open_scope, kinds))
+
+
 async def uses_node(client: Client, request: allocator_pb2.AllocateRequest) -> bool:
     """Return whether a request needs a node, asking the cluster if that depends on custom kinds."""
     kinds = _possible_node_kinds(request)
-    if kinds and all(map(has_open_scope, kinds)):
+    if depends_on_providers(request):
         providers = fleet_pb2.ListNodesRequest(providers_only=True)
         async for provider in client.fleet.list_all_nodes(providers):
             kinds -= set(provider.capacity)

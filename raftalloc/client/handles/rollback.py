@@ -60,7 +60,7 @@ class Rollbacks:
     def undo_request(self, request: allocator_pb2.AllocateRequest, receipt: Receipt) -> Rollback:
         """Withdraw a request's pending members, and release its granted ones."""
         return self._start(
-            partial(self._undo_request, request.agent_id, receipt, receipt.stop_sending()),
+            partial(self._undo_request, request, receipt, receipt.stop_sending()),
             f"a request of agent {request.agent_id}",
             has_lease=bool(request.lease_ttl_ms),
         )
@@ -153,7 +153,10 @@ class Rollbacks:
             await self._client.allocator.cancel(no_op)
 
     async def _undo_request(
-        self, agent_id: str, receipt: Receipt, sent: concurrent.futures.Future[None]
+        self,
+        request: allocator_pb2.AllocateRequest,
+        receipt: Receipt,
+        sent: concurrent.futures.Future[None],
     ) -> None:
         await asyncio.wrap_future(sent)
         await self._learn_outcome(receipt, _ALLOCATE, allocator_pb2.AllocateResponse)
@@ -163,8 +166,11 @@ class Rollbacks:
             raise _forgotten()
         allocations = response.granted.allocations
         if (queued := queued_part(response)) is not None:
-            await withdraw(self._client, queued.request_id, agent_id)
-            allocations = await live_members(self._client, queued.request_id, agent_id)
+            was_pending = await withdraw(self._client, queued.request_id, request.agent_id)
+            # On a slow leader, needless reads would hold up those that free a grant.
+            if was_pending and request.count <= 1 and not request.terms.roles:
+                return
+            allocations = await live_members(self._client, queued.request_id, request.agent_id)
         live = [each for each in allocations if each.state != each.STATE_ENDED]
         await call_each(live, self._release)
 

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.local_health import is_late
 from raftalloc.client.rpc.status import DELAY
@@ -48,6 +49,8 @@ PROBE_AFTER_S: Final = 0.15
 """The shortest failover, with the default Raft timeouts, from a host that has gone silent."""
 PATIENT_PROBE_AFTER_S: Final = 0.75
 """Just over the longest such failover."""
+UNNOTICED_WAIT_MS: Final = 500
+"""How long the leader can hold a reply without causing such a query."""
 FIRST_PROBE_AFTER_S: Final = 3.0
 """The same before a replica's first response, since new clients queue for their handshakes."""
 SLOW_RESPONSE_FACTOR: Final = 8
@@ -116,14 +119,18 @@ class LivenessProbe:
         *,
         is_stream: bool = False,
         is_background: bool = False,
+        grace_s: float = 0,
     ) -> T:
-        """Await a call or a stream's next message. Raises `OutcomeUnknown` if it is aborted."""
+        """Await a call or a stream's next message. Raises `OutcomeUnknown` if it is aborted.
+
+        The first `grace_s` seconds do not count as silence.
+        """
         is_eager = not (is_stream or is_background) and self._count_call()
         calls = self._in_flight if is_eager else self._patient
         waits = (self._stream_reads if is_stream else calls).setdefault(address, {})
         try:
             async with asyncio.timeout(None) as scope:
-                waits[scope] = self._now()
+                waits[scope] = self._now() + grace_s
                 self._schedule_check(
                     CHECK_INTERVAL_S if is_eager else min(PATIENT_PROBE_AFTER_S, STREAM_IDLE_S)
                 )
@@ -194,7 +201,7 @@ class LivenessProbe:
             for address, waits in by_address.items():
                 if not waits:
                     continue
-                since = max(next(iter(waits.values())), self._last_response_at.get(address, 0.0))
+                since = max(min(waits.values()), self._last_response_at.get(address, 0.0))
                 due_at = max(since + limit_s, self._next_probe_at.get(address, 0.0))
                 is_patient = by_address is self._patient
                 if is_patient:
@@ -322,12 +329,14 @@ class _MonitoredTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Send a unary call. Raises `OutcomeUnknown` if the probe aborts it."""
+        options = dict(metadata)
         return await self._probe.monitor(
             self._address,
             lambda: self.inner.unary(
                 method, request, response_type, timeout=timeout, metadata=metadata
             ),
-            is_background=bool(metadata) and DELAY in dict(metadata),
+            is_background=DELAY in options or REPLY_WAIT in options,
+            grace_s=max(int(options.get(REPLY_WAIT, 0)) - UNNOTICED_WAIT_MS, 0) / 1000,
         )
 
     def stream(

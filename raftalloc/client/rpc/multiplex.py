@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 from google.protobuf import descriptor_pool
 
-from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, PACKED_BYTES_MAX, PATH
+from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, PACKED_BYTES_MAX, PATH, REPLY_WAIT
 from raftalloc.api.v1 import options_pb2
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse
 from raftalloc.client.rpc.pings import Pinger
@@ -89,6 +89,7 @@ class CallStream:
         """Start opening the stream. `on_dead` is called if a ping goes unanswered."""
         self.channel = channel
         self.accepts_forwarded = False
+        self._accepts_reply_wait = False
         self.has_announced_members = False
         self.is_dead = False
         self._loop = asyncio.get_running_loop()
@@ -150,6 +151,8 @@ class CallStream:
         headers = dict(metadata)
         delay_ms = round(float(headers.pop(DELAY, 0)) * 1000)
         ping_after = float(headers.pop(PING_AFTER, 0))
+        if not self._accepts_reply_wait:
+            headers.pop(REPLY_WAIT, None)
         call_id = next(self._ids)
         future = self._loop.create_future()
         deadline = self._loop.time() + timeout
@@ -248,6 +251,7 @@ class CallStream:
             usable = min(message.message_bytes_max, PACKED_BYTES_MAX) - _CANCEL_BYTES
             self._message_bytes_max = max(usable, 0)
             self.accepts_forwarded = message.accepts_forwarded
+            self._accepts_reply_wait = message.accepts_reply_wait
             self._opened.set()
         if message.members:
             self.has_announced_members = True

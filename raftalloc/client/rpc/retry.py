@@ -203,6 +203,7 @@ class Caller:
         timeout: float | None = None,
         delay: float = 0,
         receipts: Sequence[Receipt | None] = (),
+        metadata: Sequence[tuple[str, str]] = (),
     ) -> Response:
         """Send a write that is applied at most once, keeping any caller-supplied idempotency.
 
@@ -217,7 +218,7 @@ class Caller:
             sequence_ranges = await self._assign_before_deadline(state, outgoing)
             is_settled = False
             try:
-                response = await self._call_with_retries(state, outgoing, response_type)
+                response = await self._call_with_retries(state, outgoing, response_type, metadata)
                 is_settled = True
                 if state.maybe_applied and isinstance(response, allocator_pb2.ApplyResponse):
                     unknown = _report_shed_rows_as_unknown(response, receipts)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import copy
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
+from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.retry import Caller
     from raftalloc.errors import RaftallocError
 
+LONE_RELEASES_MAX: Final = 4
+"""While requests bypass the batches, so few releases cost less alone than as columns."""
+
 
 class AllocatorService(generated.AllocatorService):
     """Allocates, renews and releases resources. See `Client` for common arguments and errors."""
@@ -44,6 +48,8 @@ class AllocatorService(generated.AllocatorService):
         super().__init__(caller)
         self._writer = shared or caller
         self._background_writer = background or caller
+        self._held_replies = 0
+        self._open_releases = 0
         self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
@@ -59,6 +65,7 @@ class AllocatorService(generated.AllocatorService):
         *,
         timeout: float | None = None,
         _receipt: Receipt | None = None,
+        _reply_wait_ms: int = 0,
     ) -> allocator_pb2.AllocateResponse:
         """Submit one allocation request.
 
@@ -77,18 +84,42 @@ class AllocatorService(generated.AllocatorService):
             sent = await self._gpu_nodes.resolve(request, timeout)
         if _receipt is not None:
             _receipt.request = sent
-        response = await self._writer.write(
-            self._method("Allocate"),
-            sent,
-            allocator_pb2.AllocateResponse,
-            timeout=timeout,
-            receipts=[_receipt],
-        )
+        if _reply_wait_ms:
+            response = await self._allocate_alone(sent, timeout, _receipt, _reply_wait_ms)
+        else:
+            response = await self._writer.write(
+                self._method("Allocate"),
+                sent,
+                allocator_pb2.AllocateResponse,
+                timeout=timeout,
+                receipts=[_receipt],
+            )
         if sent is not request and response.HasField("rejected"):
             self._gpu_nodes.reword(request, response.rejected)
         if response.follow_id:
             self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
+
+    async def _allocate_alone(
+        self,
+        request: allocator_pb2.AllocateRequest,
+        timeout: float | None,
+        receipt: Receipt | None,
+        reply_wait_ms: int,
+    ) -> allocator_pb2.AllocateResponse:
+        """Send a request whose reply may be held. In a batch, it would hold the other replies."""
+        self._held_replies += 1
+        try:
+            return await self._caller.write(
+                self._method("Allocate"),
+                request,
+                allocator_pb2.AllocateResponse,
+                timeout=timeout,
+                receipts=[receipt],
+                metadata=[(REPLY_WAIT, str(reply_wait_ms))],
+            )
+        finally:
+            self._held_replies -= 1
 
     async def allocate_batch(
         self,
@@ -231,11 +262,15 @@ class AllocatorService(generated.AllocatorService):
             Rejected: The allocation is unknown or has ended, or the owner or token does not match.
         """
         allocation_id = request.allocation_id
+        is_alone = self._held_replies and self._open_releases < LONE_RELEASES_MAX
+        writer = self._caller if is_alone else self._writer
+        self._open_releases += 1
         try:
-            return await self._writer.write(
+            return await writer.write(
                 self._method("Release"), request, allocator_pb2.ReleaseResponse, timeout=timeout
             )
         finally:
+            self._open_releases -= 1
             self.on_release(allocation_id)
 
     async def get(

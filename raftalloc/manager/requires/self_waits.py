@@ -98,10 +98,13 @@ class SelfWaitGuard:
                 watchers.pop().cancel()
             watchers.append(asyncio.create_task(self._watch(queued, scope)))
 
+        deadline = self._deadline or WaitDeadline.of(self._session.client, self._request)
+        # Otherwise the watcher has nothing to do at first.
+        deadline.needs_prompt_reply = bool(self._caller.blocks_loop or self._rival_holds())
         note = WAIT_NOTE.set(self._describe_own_future)
         try:
             async with asyncio.timeout(None) as scope:
-                return await submit(self._request, on_queued=on_queued, deadline=self._deadline)
+                return await submit(self._request, on_queued=on_queued, deadline=deadline)
         except TimeoutError:
             return Allocation(self._session, (), refusal=_DEADLOCK)
         finally:

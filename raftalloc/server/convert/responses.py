@@ -552,6 +552,8 @@ def allocate_response(
         response.queued.request_id = outcome.subject
         if pending is not None:
             response.queued.CopyFrom(queued_to_proto(pending, outcome))
+        elif outcome.rejection is not None and not outcome.replayed:
+            response.queued.why.CopyFrom(rejection_to_proto(outcome.rejection))
         return response
     live = result.granted[row]
     members = response.granted.allocations

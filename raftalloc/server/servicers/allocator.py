@@ -12,7 +12,7 @@ from raftalloc.core.access.owners import find_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
 from raftalloc.core.model.cluster.access import ALLOCATE
-from raftalloc.core.model.commands import Allocate, CloseSession, CommandEnvelope, OpenSession
+from raftalloc.core.model.commands import CloseSession, CommandEnvelope, OpenSession
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
@@ -37,7 +37,7 @@ from raftalloc.server.convert.largest_first import sort_largest_first
 from raftalloc.server.convert.request_cache import RequestCache, fit_to_state
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.item_counts import BATCH_MAX
-from raftalloc.server.servicers import shortages
+from raftalloc.server.servicers import short_waits, shortages
 from raftalloc.server.servicers.holders import HolderFinder, add_to_explanation
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
@@ -140,11 +140,25 @@ class AllocatorServicer:
         within = call.scope.confined_to
         command = fit_to_state(self._engine.state, command, request.agent_type, within)
         envelope = CommandEnvelope(command, origin)
+        hold_seconds = short_waits.parse_hold_seconds(envelope, call)
+        if hold_seconds:
+            short_waits.share_next_entry(self._engine, envelope, hold_seconds, call)
         result = yield from self._writer.commit(envelope, call)
-        response = allocate_response(self._engine.state, envelope, result, 0)
-        if command.renews_wait and not origin.key and response.HasField("queued"):
-            _report_early_grant(self._engine.state, command, response)
-        self._holders.add_to_reply(self._engine.state, response, envelope, result.outcomes[0], call)
+        outcome = result.outcomes[0]
+        held_ms = 0
+        if (
+            hold_seconds
+            and self._notices
+            and outcome.status == records.QUEUED
+            and not outcome.replayed
+        ):
+            held_ms = yield from self._notices.hold_reply(outcome.subject, hold_seconds, call)
+        state = self._engine.state
+        response = short_waits.report_early_grant(state, envelope, result)
+        if response is None:
+            response = allocate_response(state, envelope, result, 0)
+            response.waited_ms = held_ms
+            self._holders.add_to_reply(state, response, envelope, outcome, call)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
             session = origin.session
             response.follow_id = self._notices.follow_grant(call.principal, session, granted[0].id)
@@ -404,19 +418,6 @@ class AllocatorServicer:
                 shortage = fleet_shortage(state, found.queued, kind)
                 message.holders.append(self._holders.find(state, shortage, requester, call))
         return message
-
-
-def _report_early_grant(
-    state: State, command: Allocate, response: allocator_pb2.AllocateResponse
-) -> None:
-    """Turn a `Queued` reply into the grant, if the request has started since. That saves a long poll.
-
-    A retry names the same request, whose ID is also that of the allocation.
-    """
-    started = views.allocation(state, response.queued.request_id) if command.count == 1 else None
-    # An end that the request did not ask for would need `imposed_end_ms`.
-    if started is not None and (command.duration_ms or not started.ends_ms):
-        response.granted.allocations.append(responses.allocation_to_proto(started))
 
 
 def _updated(result: ProposalResult) -> types_pb2.Allocation | None:

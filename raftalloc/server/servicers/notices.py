@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -46,6 +47,7 @@ class NoticesServicer:
         self, *, engine: Engine, clock: Clock, read_barrier: Callable[[], Awaitable[object]]
     ) -> None:
         self._engine = engine
+        self._clock = clock
         self._changes = ChangeNotifier(engine, clock)
         self._read_barrier = read_barrier
         self._by_session: dict[tuple[str, int], _Follow] = {}
@@ -112,6 +114,17 @@ class NoticesServicer:
             if described >= validation.PAGE_MAX:
                 break
         return response
+
+    def hold_reply(self, request_id: int, seconds: float, call: Call) -> Steps[int]:
+        """Wait until a request leaves the queue or its call is `seconds` old. Return the milliseconds."""
+        call.hold_reply(call)
+        held_at = self._clock.monotonic()
+        seconds -= (call.held_at or 0) - call.started_at
+        if seconds > 0 and request_id in self._engine.state.queue.requests:
+            # The write is applied, so even a late reply is better than an error.
+            with suppress(TimeoutError), self._changes.listen([request_id], seconds, call.waker):
+                yield None
+        return round(1000 * (self._clock.monotonic() - held_at))
 
     def follow_grant(self, principal: str, session: int, allocation_id: int) -> int:
         """Add an allocation to the session's open `Follow`, and return that call's ID or 0."""

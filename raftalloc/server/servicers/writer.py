@@ -232,7 +232,11 @@ class Writer:
             self._check_space(envelopes)
             stream = str(call.metadata.get(STREAM, ""))
             result = yield from self._proposer.commit(
-                envelopes, call.waker, stream=stream, delay=call.delay_seconds
+                envelopes,
+                call.waker,
+                stream=stream,
+                delay=call.delay_seconds,
+                is_blocked=call.is_blocked,
             )
         self._set_trailers(call, result)
         return result

@@ -354,6 +354,7 @@ class Dispatcher:
                 raise NotLeader(leader)
             await self._authorizer.check_forwardable(call)
             self._interceptor.record_forward(rpc)
+            call.is_timed = multiplex.REPLY_WAIT not in call.metadata
             forward = partial(self.forwarder.unary, leader, rpc, data, call)
             if not rpc.long_poll:
                 return await forward()
@@ -430,6 +431,7 @@ class Dispatcher:
     def _serve_frequent(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
         """Authorize a call, run its handler and redact the result. Runs in the intake loop."""
         self._check_serving(rpc)
+        call.hold_reply = self._hold_reply
         try:
             try:
                 self._authorizer.admit(rpc, request, call)
@@ -450,6 +452,12 @@ class Dispatcher:
             call.trailing[LEADER] = self._leadership.leader_address
         self._authorizer.redact(call, response)
         return response
+
+    def _hold_reply(self, call: Call) -> None:
+        """Free the capacity of a call whose work is done."""
+        self._admission.leave(call.waker, ESSENTIAL)
+        self._intake.end_hurry(call)
+        self._interceptor.record_held_reply(call)
 
     def _serve_long_poll(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
         """Run a call that waits, and authorize it again before it reveals anything."""

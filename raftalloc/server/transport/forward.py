@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 
+from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.pings import URGENT_PING_AFTER_S
@@ -91,7 +92,7 @@ class Forwarder:
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
         metadata += [
             (key, str(call.metadata[key]))
-            for key in (AUTHORIZATION, READ, STREAM, TARGET, *CONTEXT_KEYS)
+            for key in (AUTHORIZATION, READ, REPLY_WAIT, STREAM, TARGET, *CONTEXT_KEYS)
             if key in call.metadata
         ]
         metadata += [(CERTIFICATE_KEY, serial) for serial in call.certificates[-1:]]

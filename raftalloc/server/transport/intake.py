@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.server.transport.admission import Admission
     from raftalloc.service.fsm.gate import Gate
-    from raftalloc.service.steps import Steps
+    from raftalloc.service.steps import Steps, Waker
 
     OnDone = Callable[[Any, BaseException | None], None]
 
@@ -55,7 +55,7 @@ class Intake:
         self.timeouts = TimerWheel(clock)
         self._clock = clock
         self._admission = admission
-        self._open_critical = 0
+        self._open_critical: set[Waker] = set()
         self._ready_urgent: deque[Ticket] = deque()
         self._ready_writes: deque[Ticket] = deque()
         self._ready_polls: deque[Ticket] = deque()
@@ -89,7 +89,8 @@ class Intake:
         is_poll = ticket.queue is self._new_polls
         if is_poll and len(self._new_polls) >= NEW_POLLS_MAX:
             raise Overloaded("too many long polls are starting; try again in 1 s", retry_after=1.0)
-        self._open_critical += is_critical
+        if is_critical:
+            self._open_critical.add(ticket)
         try:
             if lane is None or self._admission.enter(ticket, lane, call.sender):
                 ticket.set_timeout(seconds)
@@ -101,9 +102,13 @@ class Intake:
                 ticket.queue = self._ready_polls
             return (yield from steps)
         finally:
-            self._open_critical -= is_critical
+            self._open_critical.discard(ticket)
             if lane is not None:
                 self._admission.leave(ticket, lane)
+
+    def end_hurry(self, call: Call) -> None:
+        """Stop keeping batches small for a CRITICAL call that only waits."""
+        self._open_critical.discard(call.waker)
 
     def enter_loop(self, call: Call) -> Steps[None]:
         """Continue a call in a batch, without admission or a new deadline."""

@@ -88,7 +88,7 @@ class CallInterceptor:
             self._check(self._calls, call, 1, get_rank)
             if bulk_bytes:
                 self._check(self._bulk_bytes, call, bulk_bytes, get_rank)
-        started = self._admit(call)
+        self._admit(call)
         max_seconds = self._call_seconds_max
         if rpc.supports_history:  # Rebuilding a historical state can take longer.
             max_seconds = max(max_seconds, PAST_SECONDS_MAX)
@@ -105,8 +105,9 @@ class CallInterceptor:
             code = self._record_failure(rpc, call, error)
             raise
         finally:
-            self._add_load(call, -int(not rpc.long_poll), -bulk_bytes)
-            self._finish(rpc, code, started)
+            is_load = not rpc.long_poll and call.held_at is None
+            self._add_load(call, -int(is_load), -bulk_bytes)
+            self._finish(rpc, call, code)
 
     async def stream(
         self, rpc: Rpc, call: Call, work: AsyncGenerator[Response, None]
@@ -114,7 +115,7 @@ class CallInterceptor:
         """Yield the responses of `work`, without a deadline."""
         self._check(self._calls, call, 1, lambda: MEDIUM)
         is_watch = rpc.name.startswith("Events/Watch")
-        started = self._admit(call)
+        self._admit(call)
         self._add_load(call, int(not is_watch))
         code = "CANCELLED"
         try:
@@ -127,7 +128,12 @@ class CallInterceptor:
             raise
         finally:
             self._add_load(call, -int(not is_watch))
-            self._finish(rpc, code, started)
+            self._finish(rpc, call, code)
+
+    def record_held_reply(self, call: Call) -> None:
+        """Stop counting and timing a call that only waits, or a queue would look like an overload."""
+        call.held_at = self._clock.monotonic()
+        self._add_load(call, -1)
 
     def record_forward(self, rpc: Rpc) -> None:
         self._metrics.rpc_forwarded(rpc.name)
@@ -161,8 +167,8 @@ class CallInterceptor:
             retry_after=RETRY_AFTER_MS_MIN / 1000,
         )
 
-    def _admit(self, call: Call) -> float:
-        """Count a call as open, assign its request id and return its start time."""
+    def _admit(self, call: Call) -> None:
+        """Count a call as open, assign its request id and record its start time."""
         supplied_id = call.metadata.get(REQUEST_ID, "")
         if isinstance(supplied_id, str) and supplied_id:
             call.request_id = optional_name(REQUEST_ID, supplied_id)[:_REQUEST_ID_MAX]
@@ -170,7 +176,7 @@ class CallInterceptor:
             call.request_id = self.new_id()
         bind_request(request_id=call.request_id, principal=call.principal)
         self._metrics.rpc_started()
-        return self._clock.monotonic()
+        call.started_at = self._clock.monotonic()
 
     def _record_failure(self, rpc: Rpc, call: Call, error: Exception) -> str:
         """Log a failed call and return the name of its status code."""
@@ -189,9 +195,11 @@ class CallInterceptor:
             )
         return code.name
 
-    def _finish(self, rpc: Rpc, code: str, started: float) -> None:
-        seconds = self._clock.monotonic() - started
-        self._metrics.rpc_done(rpc.name, code, None if rpc.long_poll else seconds)
+    def _finish(self, rpc: Rpc, call: Call, code: str) -> None:
+        ended_at = self._clock.monotonic() if call.held_at is None else call.held_at
+        seconds = ended_at - call.started_at
+        is_timed = call.is_timed and not rpc.long_poll
+        self._metrics.rpc_done(rpc.name, code, seconds if is_timed else None)
         if is_debug():
             log.debug(
                 "call",

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
 
-from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, DELAY_MS_MAX, PACKED_BYTES_MAX
+from raftalloc.api.multiplex import (
+    CALLS_PER_MESSAGE_MAX,
+    DELAY_MS_MAX,
+    PACKED_BYTES_MAX,
+    REPLY_WAIT,
+)
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.runtime.memory import drop_tracebacks
@@ -55,7 +60,7 @@ SHED_REPLY_DELAY_SECONDS: Final = 0.05
 SHORT_TIMEOUT_SECONDS: Final = 1.0
 """Calls with a shorter timeout are answered at once, so that the delay cannot make them expire."""
 _RESULT_OVERHEAD_BYTES: Final = 256
-_CALL_KEYS: Final = (READ, REQUEST_ID, TARGET, *CONTEXT_KEYS)
+_CALL_KEYS: Final = (READ, REPLY_WAIT, REQUEST_ID, TARGET, *CONTEXT_KEYS)
 """The metadata that one call may set. Credentials come only from the stream."""
 _FORWARDED_KEYS: Final = (*_CALL_KEYS, AUTHORIZATION, CERTIFICATE_KEY, HOP, PRINCIPAL_KEY)
 """The exception is a replica, which is trusted to name the original caller."""
@@ -115,6 +120,7 @@ class CallStream:
             MultiplexResponse(
                 message_bytes_max=message_bytes_max,
                 accepts_forwarded=self._is_from_replica,
+                accepts_reply_wait=True,
                 members=self.members,
             )
         )

@@ -45,7 +45,7 @@ from raftalloc.core.model.throttling.throttle import AcquirePermit
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.commands import Command, CommandEnvelope
     from raftalloc.service.steps import Waker
@@ -115,6 +115,7 @@ class Proposal:
         stream: Identifies calls that must stay in order, if any.
         bulk_releases: The number of commands, if they are a large batch of releases.
         is_urgent: Whether bulk work pauses for the call.
+        is_blocked: For deferred new work, returns whether it still cannot start.
         entry_ended: Exists once the commands are in an entry, and is set when that is applied or fails.
     """
 
@@ -127,6 +128,7 @@ class Proposal:
     arrival: int = 0
     bulk_releases: int = 0
     is_urgent: bool = False
+    is_blocked: Callable[[], bool] | None = None
     entry_ended: asyncio.Event | None = None
 
 

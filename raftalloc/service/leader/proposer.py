@@ -231,10 +231,16 @@ class Proposer:
             self._dismiss(proposal)
 
     def commit(
-        self, commands: Sequence[CommandEnvelope], waker: Waker, *, stream: str, delay: float
+        self,
+        commands: Sequence[CommandEnvelope],
+        waker: Waker,
+        *,
+        stream: str,
+        delay: float,
+        is_blocked: Callable[[], bool] | None = None,
     ) -> Steps[ProposalResult]:
-        """Like `submit`, but for a call in the intake loop."""
-        proposal = self._enqueue(commands, waker, stream, delay)
+        """Like `submit`, but for a call in the intake loop. New work also waits, while `is_blocked`."""
+        proposal = self._enqueue(commands, waker, stream, delay, is_blocked)
         try:
             result: ProposalResult = yield None
         finally:
@@ -242,7 +248,12 @@ class Proposer:
         return result
 
     def _enqueue(
-        self, commands: Sequence[CommandEnvelope], waker: Waker, stream: str, delay: float
+        self,
+        commands: Sequence[CommandEnvelope],
+        waker: Waker,
+        stream: str,
+        delay: float,
+        is_blocked: Callable[[], bool] | None = None,
     ) -> Proposal:
         """Queue a proposal, which counts as pending until `_dismiss`."""
         if self._close_error is not None:
@@ -264,8 +275,9 @@ class Proposer:
             stream,
             self._clock.now_ms(),
             principal,
+            is_blocked=is_blocked,
         )
-        if delay and lane == ESSENTIAL and not stream:
+        if delay and (lane == ESSENTIAL or is_blocked) and not stream:
             self._defer(proposal, delay)
         else:
             if self._deferred:
@@ -599,6 +611,8 @@ class Proposer:
                 session: each for session, each in self._abandoned.items() if each is not ended
             }
         _resolve_proposals(proposals, applied, first_row)
+        if any(each.is_blocked and not each.is_blocked() for each in self._deferred):
+            self._queue_deferred()
         return applied
 
     async def _propose(self, data: bytes) -> AppliedEntry:

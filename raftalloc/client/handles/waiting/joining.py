@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.waiting.held_replies import HeldReplies, may_hold_reply
 from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.loop_thread import closed_error
@@ -34,6 +35,7 @@ class Submitter:
         self._slots: dict[int, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(JOINING_MAX)
         )
+        self._held_replies = HeldReplies()
         self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
 
     async def submit(
@@ -47,11 +49,22 @@ class Submitter:
         try:
             if self._client._caller.outages.is_client_closed:
                 raise closed_error()
-            await deadline.retry(partial(self._attempt, request, receipt))
+            await self._join(request, receipt, deadline)
         finally:
             slots.release()
         if not request.renews_wait:
             _check_remembered(receipt)
+
+    async def _join(
+        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
+    ) -> None:
+        attempt = partial(self._attempt, request, receipt)
+        if deadline.needs_prompt_reply or not may_hold_reply(request):
+            await deadline.retry(attempt)
+            return
+        with self._held_replies.joining() as reply_wait_ms:
+            await deadline.retry(partial(attempt, reply_wait_ms=reply_wait_ms))
+        self._held_replies.record(receipt.response)
 
     async def submit_batch(
         self,
@@ -86,7 +99,12 @@ class Submitter:
             raise Unavailable(caller.with_remedy("timed out before the request was sent")) from None
 
     async def _attempt(
-        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, timeout: float | None
+        self,
+        request: allocator_pb2.AllocateRequest,
+        receipt: Receipt,
+        timeout: float | None,
+        *,
+        reply_wait_ms: int = 0,
     ) -> None:
         if receipt.sender is not None:  # A batch can outlast the timeout of one of its calls.
             ended, _ = await asyncio.wait([receipt.sender.task], timeout=timeout)
@@ -103,16 +121,25 @@ class Submitter:
         if request.renews_wait and _is_forgotten(receipt):
             receipt.response = None  # If it was applied, its lease ends it.
         if receipt.response is None:
-            receipt.response = await self._send(request, receipt, timeout)
+            receipt.response = await self._send(
+                request, receipt, timeout, reply_wait_ms=reply_wait_ms
+            )
 
     async def _send(
-        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, timeout: float | None
+        self,
+        request: allocator_pb2.AllocateRequest,
+        receipt: Receipt,
+        timeout: float | None,
+        *,
+        reply_wait_ms: int = 0,
     ) -> allocator_pb2.AllocateResponse:
         """Send a request, without `renews_wait` to a server before 0.3.0."""
         allocate = self._client.allocator.allocate
         if request.renews_wait and self._renews_wait.is_supported:
             try:
-                return await allocate(request, timeout=timeout, _receipt=receipt)
+                return await allocate(
+                    request, timeout=timeout, _receipt=receipt, _reply_wait_ms=reply_wait_ms
+                )
             except InvalidRequest as error:
                 if not self._renews_wait.record_rejection(error):
                     raise

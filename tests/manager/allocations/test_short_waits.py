@@ -1,0 +1,112 @@
+"""A short wait takes one call, and a client with free capacity keeps batching."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftalloc.api.multiplex import REPLY_WAIT
+from raftalloc.client.handles.waiting import held_replies
+from raftalloc.client.handles.waiting.held_replies import FREE_CAPACITY_STREAK
+from raftalloc.server.embedded import LocalTransport
+from raftalloc.server.servicers import short_waits
+from tests.manager.fleet import list_allocations, until_pending
+from tools.support.waiting import until
+
+REQUEST = {"cpu": 1, "wait": True, "lease_ttl": "1h", "agent_id": "crawl-7d9f8-x2k4q"}
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Count the calls by method. A reply is held for long enough on any machine."""
+    counts = Counter()
+    send = LocalTransport.unary
+
+    async def unary(transport, method, *arguments, timeout, metadata=()):
+        counts[method.rpartition("/")[2]] += 1
+        counts["held"] += REPLY_WAIT in dict(metadata)
+        return await send(transport, method, *arguments, timeout=600, metadata=metadata)
+
+    monkeypatch.setattr(LocalTransport, "unary", unary)
+    monkeypatch.setattr(short_waits, "REPLY_WAIT_MS_MAX", 600_000)
+    monkeypatch.setattr(held_replies, "UNNOTICED_WAIT_MS", 600_000)
+    return counts
+
+
+@pytest.fixture
+def with_one_core(run, embedded):
+    async def main(scenario):
+        async with embedded() as manager:
+            await manager.register_node("box", {"cpu": 1})
+            await scenario(manager)
+
+    return lambda scenario: run(main(scenario))
+
+
+async def use(manager):
+    async with manager.acquire(**REQUEST) as held:
+        return held
+
+
+async def wait_behind_a_holder(manager, coroutine):
+    async with manager.acquire(cpu=1):
+        waiter = asyncio.create_task(coroutine)
+        await until_pending(manager, REQUEST["agent_id"])
+    return await waiter
+
+
+def test_acquire_needs_no_long_poll(with_one_core, calls):
+    async def scenario(manager):
+        held = await wait_behind_a_holder(manager, use(manager))
+        assert held.waited > 0
+        assert calls["WaitForGrant"] == 0
+
+    with_one_core(scenario)
+
+
+def test_decorated_function_needs_no_long_poll(with_one_core, calls):
+    async def scenario(manager):
+        @manager.requires(**REQUEST)
+        async def work():
+            return "done"
+
+        assert await wait_behind_a_holder(manager, work()) == "done"
+        assert calls["WaitForGrant"] == 0
+
+    with_one_core(scenario)
+
+
+def test_cancellation_withdraws_a_request_whose_reply_is_held(with_one_core, calls):
+    async def scenario(manager):
+        async with manager.acquire(cpu=1):
+            waiter = asyncio.create_task(use(manager))
+            await until_pending(manager, REQUEST["agent_id"])
+            waiter.cancel()
+            await asyncio.wait([waiter])
+            await until(lambda: not manager._connect().background.rollbacks.running)
+            assert calls["held"] == 1
+            assert await list_allocations(manager, REQUEST["agent_id"]) == []
+
+    with_one_core(scenario)
+
+
+def test_client_returns_to_batches_until_a_request_queues(with_one_core, calls):
+    async def scenario(manager):
+        for _ in range(2 * FREE_CAPACITY_STREAK):
+            assert (await use(manager)).waited == 0
+        assert calls["held"] == FREE_CAPACITY_STREAK
+        await wait_behind_a_holder(manager, use(manager))
+        await use(manager)
+        assert calls["held"] == FREE_CAPACITY_STREAK + 1
+
+    with_one_core(scenario)
+
+
+def test_held_and_batched_requests_keep_their_order(with_one_core):
+    async def scenario(manager):
+        await wait_behind_a_holder(manager, use(manager))
+        grants = await asyncio.gather(*(use(manager) for _ in range(held_replies.HELD_MAX + 16)))
+        tokens = [each.fencing_token for each in grants]
+        assert tokens == sorted(tokens)
+
+    with_one_core(scenario)
