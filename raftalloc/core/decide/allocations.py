@@ -199,7 +199,12 @@ def _queue_or_reject(
     waiting = state.queue.requests.get(queued.request_id)
     if waiting and lacks_room and state.rules.screened_buckets:
         # Spare the next admission pass a search of the whole fleet for this bucket.
-        state.queue.buckets.block(waiting.slot, buckets.CAPACITY, -1)
+        lacks_provider = state.kinds.column(shortage.subject) in dict(demand.provider_parts)
+        # Without a total order, the status could affect decisions; see `screening.rules7`.
+        status = (
+            buckets.PROVIDER if lacks_provider and state.rules.total_order else buckets.CAPACITY
+        )
+        state.queue.buckets.block(waiting.slot, status, -1)
     return result
 
 

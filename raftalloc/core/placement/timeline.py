@@ -487,12 +487,17 @@ def _deepest_dips(changes: Changes, row_count: int) -> Changes:
 
 def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
     """Return the allocation rows whose quota is available to others by `at_ms`."""
-    ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
+    table = state.allocations.table
+    if victims or at_ms >= FOREVER_MS:
+        is_released = release_times(state, slice(table.high_water), victims=victims) <= at_ms
+    else:  # This usual case reads one column of the table.
+        ends = table.columns["ends_ms"][: table.high_water]
+        is_released = (ends > 0) & (ends <= at_ms)
     # A draw is charged to its reservation, whose quota returns only when it closes.
     for reservation_id, draws in state.allocations.by_reservation.items():
-        ends[list(draws)] = state.reservations.by_id[reservation_id].until_ms
+        is_released[list(draws)] = state.reservations.by_id[reservation_id].until_ms <= at_ms
     # A migration is charged once, so leave out its replacement.
-    return state.charged_rows(np.flatnonzero(ends <= at_ms))
+    return state.charged_rows(np.flatnonzero(is_released))
 
 
 def project_fleet(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column]:

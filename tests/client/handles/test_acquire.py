@@ -200,11 +200,29 @@ def test_cancellation_before_the_response_releases_the_grant(run: Run) -> None:
     run(scenario())
 
 
-def test_cancellation_while_queued_withdraws_and_releases(run: Run) -> None:
+def test_withdrawing_the_only_member_needs_no_listing(run: Run) -> None:
     async def scenario() -> None:
         cluster = FakeCluster()
-        cluster.live = [allocation(10)]
         task = asyncio.create_task(build_acquirer(cluster).acquire(request()))
+        await cluster.watching.wait()
+        task.cancel()
+        await asyncio.wait([task])
+        assert cluster.calls[-1] == "Cancel"
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("count", "on_cancel"),
+    [(2, None), (1, Rejected("NOT_WAITING", "it has started"))],
+    ids=["partly granted", "just granted"],
+)
+def test_cancellation_while_queued_withdraws_and_releases(run: Run, count, on_cancel) -> None:
+    async def scenario() -> None:
+        cluster = FakeCluster(waiting=count)
+        cluster.live = [allocation(10)]
+        cluster.on_cancel = on_cancel
+        task = asyncio.create_task(build_acquirer(cluster).acquire(request(count=count)))
         await cluster.watching.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -190,8 +190,10 @@ class QuotaForecast:
                 rows, kinds, amounts = flatten(state, rows)
                 amounts = np.where(kinds == column, amounts, 0)
             else:
-                is_kind = columns["kinds"][rows] == column
-                amounts = np.where(is_kind, columns["amounts"][rows], 0).sum(axis=1)
+                kinds = columns["kinds"][rows]
+                lines, parts = np.divmod(np.flatnonzero(kinds == column), kinds.shape[1])
+                rows = rows[lines]
+                amounts = columns["amounts"][rows, parts]
             np.add.at(totals, columns["quota"][rows], amounts)
             reservations = () if agent else state.reservations.by_id.values()
             for reservation in reservations:

@@ -155,7 +155,11 @@ class Candidates:
         """Screen the woken buckets against all nodes, and add those that a freed node may serve."""
         state = self._state
         fleet = state.fleet
-        self._screen_by_all_nodes(self.mask.nonzero()[0])
+        (woken,) = self.mask.nonzero()
+        # One bucket that lacked only a provider will probably start, and the screen costs more.
+        is_handover = len(woken) == 1 and self._buckets.status[woken[0]] == PROVIDER
+        if not (is_handover and state.rules.total_order):
+            self._screen_by_all_nodes(woken)
         (waiting,) = (asleep & (self._buckets.status == CAPACITY)).nonzero()
         freed_nodes = list(filter(fleet.is_node.item, state.freed.rows))
         if len(waiting) and freed_nodes:
