@@ -20,7 +20,7 @@ and from these, whose lighter agents can saturate a replica from one core:
     paced           like `free`, but they offer only the rate that the release reached
     overload        like `free`, and then with three times the agents: at once, and 30 seconds later
     replicated      like `free`, on three replicas
-    callers         one caller's latency, and the rate of columnar batches
+    callers         one caller's latency, and the rates of 64 callers and of columnar batches
     holders         the CPU time for 1,000 idle holders
 
 and from these, on the state machine alone:
@@ -74,7 +74,7 @@ SURGES: Final = (1_000, 2_000)
 MANAGER_CASES: Final = ("steady", "queue", "bystanders", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
 CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
-_WITHOUT_BASELINE: Final = ("steady", "bystanders", "paced", "overload", "maintenance")
+_WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
 _PACED_STAGES: Final = (
     "paced",
     "steady_paced",
@@ -210,7 +210,7 @@ async def _measure_managers(
     if case == "bystanders":
         return {
             f"beside_{name}": await bystanders.measure(directory / name, tree, name, rate, seconds)
-            for name in bystanders.QUEUES
+            for name in (("provider",) if is_baseline else bystanders.QUEUES)
         }
     if case == "queue":
         # More managers would saturate their own core before the replica's.
@@ -249,6 +249,13 @@ def _compare_with_targets(figures: Figures) -> None:
         ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
         ("one caller's latency", "callers_single_p50", "at most 1.05"),
+        ("rate of 64 callers", "callers_concurrent", "at least 0.95"),
+        (
+            "grants per CPU second beside an API's queue",
+            "beside_provider_grants_per_cpu",
+            "at least 0.95",
+        ),
+        ("median latency beside an API's queue", "beside_provider_p50", "at most 1.05"),
         ("rate of batches of 100", "callers_batch_100", "at least 0.95"),
         ("rate of batches of 1,000", "callers_batch_1000", "at least 0.95"),
         ("CPU for idle holders", "holders_cpu", "at most 1.1"),

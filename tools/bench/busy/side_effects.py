@@ -1,6 +1,6 @@
-"""The loads that batching must not make worse: one caller, columnar batches and idle holders.
+"""The loads that batching must not make worse: one caller, 64 callers, columnar batches and idle holders.
 
-They are those of the benchmarks `unary`, `batch` and `agents`, on the replicas of any source tree.
+They are those of the benchmarks `unary`, `batch` and `agents`, on the replicas and the client of any source tree.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from tools.bench.support import harness, trees
 from tools.bench.support.children import Child
 
 HOLDERS: Final = 1_000
+CONCURRENT_CALLERS: Final = 64
 
 
 async def measure_callers(
     directory: Path, trees_by_label: Mapping[str, Path], rounds: int, seconds: float
 ) -> list[tuple[str, Results]]:
-    """Measure one caller's latency, and then the rate of each batch size, on three replicas of each tree.
+    """Measure single calls, and then each batch size, on three replicas of each tree.
 
     The trees take turns, because a shared machine's speed drifts by more than the targets allow.
     """
@@ -40,7 +41,9 @@ async def measure_callers(
         for size in (0, *batch.SIZES):
             callers = {}
             for label, (cluster, tls) in clusters.items():
-                callers[label] = await cluster.caller("client", batch=size, tls=tls)
+                callers[label] = await cluster.caller(
+                    "client", batch=size, tls=tls, tree=trees_by_label[label]
+                )
                 stack.push_async_callback(callers[label].stop)
             for _ in range(rounds):
                 for label, caller in callers.items():
@@ -54,7 +57,11 @@ async def _measure_turn(caller: Child, size: int, seconds: float) -> Results:
     result = await caller.call("load", callers=batch.IN_FLIGHT if size else 1, seconds=seconds)
     if size:
         return {f"batch_{size}": (result["grants"] / seconds, "1/s")}
-    return {"single_p50": (quantiles_ms(result["sample"])[0], "ms")}
+    concurrent = await caller.call("load", callers=CONCURRENT_CALLERS, seconds=seconds)
+    return {
+        "single_p50": (quantiles_ms(result["sample"])[0], "ms"),
+        "concurrent": (concurrent["grants"] / seconds, "1/s"),
+    }
 
 
 async def measure_holders(directory: Path, tree: Path, holders: int, seconds: float) -> Results:

@@ -24,7 +24,7 @@ from raftalloc.security.files import TlsFiles
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.profiling.parts import PARTS, sampling_command, seconds_by_part
 from tools.bench.support import job
-from tools.bench.support.children import Child, serve_commands
+from tools.bench.support.children import ROOT, Child, serve_commands
 from tools.bench.support.job import AGENTS, NODES, QUOTA, drive, drive_batches, sizes
 
 if TYPE_CHECKING:
@@ -309,6 +309,7 @@ class BenchCluster:
         batch: int = 0,
         module: str = "tools.bench.support.harness",
         tls: TlsFiles | None = None,
+        tree: Path = ROOT,
     ) -> Child:
         """Start a caller process for one of JOBS, or for batches. `address` defaults to the leader's."""
         tls = tls or self.replicas.tls
@@ -317,6 +318,7 @@ class BenchCluster:
         child = await Child.start(
             sampling_command(log, module),
             log,
+            tree,
             job=name,
             batch=batch,
             endpoints=self.replicas.endpoints,

@@ -14,7 +14,7 @@ from tools.bench.busy.managers.loads import observe
 from tools.bench.busy.replica import start_replicas
 from tools.bench.busy.shortages import SHORTAGES, UNRELATED
 
-QUEUES: Final = ("gpu", "provider", "parent")
+QUEUES: Final = ("provider", "gpu", "parent")
 WAITERS: Final = 150
 """About 25 of them can hold the scarce thing at once."""
 _TEAMS: Final = 10

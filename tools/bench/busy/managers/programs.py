@@ -64,12 +64,14 @@ class Programs:
         self._workflow_numbers = count()
         self._unanswered: dict[str, tuple[float, asyncio.Event]] = {}
         self._has_begun = asyncio.Event()
+        self._needs_prompt_replies = False
         self._release_interval = 0.0
         self._next_release = 0.0
         self._speed_up = workload.SPEED_UP
 
     async def queue(self, number: int) -> None:
         """Run the busy workload. The next task is queued before the last is released."""
+        self._needs_prompt_replies = True  # A held reply would delay that release.
         await asyncio.sleep(number / STARTS_PER_SECOND)
         rng = Random(number)
         tenant = f"t{number % workload.TENANTS}"
@@ -139,10 +141,13 @@ class Programs:
         unary = GrpcTransport.unary
 
         async def observed(self_: Any, method: str, request: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._needs_prompt_replies and method.endswith("/Allocate"):
+                kwargs["metadata"] = ()
             response, trailers = await unary(self_, method, request, *args, **kwargs)
             if method.endswith("/Allocate"):
-                self._record.queued += response.HasField("queued")
-                self._note_answer(request.workflow_id)
+                waited_ms = getattr(response, "waited_ms", 0)  # Older releases lack the field.
+                self._record.queued += response.HasField("queued") or waited_ms > 0
+                self._note_answer(request.workflow_id, waited_ms / 1000)
             return response, trailers
 
         GrpcTransport.unary = observed  # type: ignore[method-assign, assignment]
@@ -211,10 +216,10 @@ class Programs:
         self._next_release = max(now, self._next_release + self._release_interval)
         await asyncio.sleep(self._next_release - now)
 
-    def _note_answer(self, workflow_id: str) -> None:
+    def _note_answer(self, workflow_id: str, queued_s: float = 0) -> None:
         if entry := self._unanswered.pop(workflow_id, None):
             started, answered = entry
-            self._record.latencies.append(round(time.perf_counter() - started, 4))
+            self._record.latencies.append(round(time.perf_counter() - started - queued_s, 4))
             answered.set()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
