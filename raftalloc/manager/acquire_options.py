@@ -165,7 +165,7 @@ def _convert(resources: object, options: Mapping[str, Any]) -> allocator_pb2.All
 
 
 @lru_cache(maxsize=256, typed=True)
-def _serialize(_script: str, /, **options: Any) -> bytes:
+def _serialize(_script_path: str, /, **options: Any) -> bytes:
     """The script is part of the cache key, because it decides the default agent."""
     return _build_request(None, options).to_message().SerializeToString()
 

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.state.root import State
     from raftalloc.errors import Overloaded
-    from raftalloc.service.steps import Waker
+    from raftalloc.service.steps import Steps, Waker
 
 HOP: Final = "raftalloc-hop"
 """Request metadata: marks a forwarded call, which must not be forwarded again."""
@@ -137,7 +137,7 @@ class Call:
         started_at: The monotonic time of the call's arrival.
         held_at: When its work ended and its reply began to wait, after which it is neither load nor latency.
         is_timed: Whether this replica can tell the call's latency from a wait.
-        hold_reply: Begins that wait. It is set for the calls of the intake loop.
+        idle: Runs that wait, and returns whether the call is still authorized. Set if the caller asks for one.
         waker: Resumes the call. It is set once the intake loop has started the call.
     """
 
@@ -162,7 +162,7 @@ class Call:
     started_at: float = 0
     held_at: float | None = None
     is_timed: bool = True
-    hold_reply: Callable[[Call], None] = field(default=lambda _: None, repr=False, compare=False)
+    idle: Callable[[Call, Steps[None]], Steps[bool]] | None = None
     waker: Waker = field(init=False, repr=False, compare=False)
 
     def view(self, state: State) -> TenantView | None:

@@ -87,6 +87,7 @@ class _Batch:
     calls: list[_Call]
     rank: int
     deadline: float
+    has_begun: bool = False
 
 
 class WriteBatcher:
@@ -103,6 +104,13 @@ class WriteBatcher:
         self._timer: asyncio.TimerHandle | None = None
         self._unbatched_until = 0.0
         self._tracer = get_tracer()
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a call that bypasses the batches now would overtake an earlier one."""
+        return any(self._lanes.values()) or not all(
+            each.has_begun for each in self._batches.values()
+        )
 
     async def write(
         self,
@@ -217,6 +225,7 @@ class WriteBatcher:
 
     async def _send_batch(self, batch: _Batch) -> None:
         """Send a batch and resolve each call's future."""
+        batch.has_begun = True
         calls = batch.calls
         if len(calls) == 1:
             await self._send_single(calls[0])

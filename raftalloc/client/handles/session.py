@@ -277,6 +277,8 @@ class Session:
         assert task is not None
         if self.thread is not None:  # On any other loop, the task is the application's.
             self._pending.add(task)
+        else:
+            deadline.needs_prompt_reply = True  # `aclose` can then withdraw only by request ID.
         try:
             decision = await self._acquirer.acquire(request, sent, on_queued, deadline)
         finally:

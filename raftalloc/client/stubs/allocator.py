@@ -46,9 +46,10 @@ class AllocatorService(generated.AllocatorService):
         Background renewals have their own, so that they take no slot from a grant.
         """
         super().__init__(caller)
+        self._batcher = shared
         self._writer = shared or caller
         self._background_writer = background or caller
-        self._held_replies = 0
+        self._lone_requests = 0
         self._open_releases = 0
         self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
@@ -84,7 +85,7 @@ class AllocatorService(generated.AllocatorService):
             sent = await self._gpu_nodes.resolve(request, timeout)
         if _receipt is not None:
             _receipt.request = sent
-        if _reply_wait_ms:
+        if _reply_wait_ms and self._may_bypass_batches():
             response = await self._allocate_alone(sent, timeout, _receipt, _reply_wait_ms)
         else:
             response = await self._writer.write(
@@ -100,6 +101,9 @@ class AllocatorService(generated.AllocatorService):
             self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
 
+    def _may_bypass_batches(self) -> bool:
+        return self._batcher is None or not self._batcher.has_unsent
+
     async def _allocate_alone(
         self,
         request: allocator_pb2.AllocateRequest,
@@ -108,7 +112,7 @@ class AllocatorService(generated.AllocatorService):
         reply_wait_ms: int,
     ) -> allocator_pb2.AllocateResponse:
         """Send a request whose reply may be held. In a batch, it would hold the other replies."""
-        self._held_replies += 1
+        self._lone_requests += 1
         try:
             return await self._caller.write(
                 self._method("Allocate"),
@@ -119,7 +123,7 @@ class AllocatorService(generated.AllocatorService):
                 metadata=[(REPLY_WAIT, str(reply_wait_ms))],
             )
         finally:
-            self._held_replies -= 1
+            self._lone_requests -= 1
 
     async def allocate_batch(
         self,
@@ -262,8 +266,8 @@ class AllocatorService(generated.AllocatorService):
             Rejected: The allocation is unknown or has ended, or the owner or token does not match.
         """
         allocation_id = request.allocation_id
-        is_alone = self._held_replies and self._open_releases < LONE_RELEASES_MAX
-        writer = self._caller if is_alone else self._writer
+        is_alone = self._lone_requests and self._open_releases < LONE_RELEASES_MAX
+        writer = self._caller if is_alone and self._may_bypass_batches() else self._writer
         self._open_releases += 1
         try:
             return await writer.write(

@@ -39,6 +39,7 @@ from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.servicers import short_waits, shortages
 from raftalloc.server.servicers.holders import HolderFinder, add_to_explanation
+from raftalloc.server.servicers.notices import NOT_HELD
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.server.validation import PAGE_MAX
@@ -145,19 +146,17 @@ class AllocatorServicer:
             short_waits.share_next_entry(self._engine, envelope, hold_seconds, call)
         result = yield from self._writer.commit(envelope, call)
         outcome = result.outcomes[0]
-        held_ms = 0
-        if (
-            hold_seconds
-            and self._notices
-            and outcome.status == records.QUEUED
-            and not outcome.replayed
-        ):
-            held_ms = yield from self._notices.hold_reply(outcome.subject, hold_seconds, call)
+        reply = NOT_HELD
+        has_just_queued = outcome.status == records.QUEUED and not outcome.replayed
+        if hold_seconds and has_just_queued and self._notices is not None:
+            reply = yield from self._notices.hold_reply(outcome.subject, hold_seconds, call)
         state = self._engine.state
+        if not reply.is_authorized:  # The long poll that follows reports the denial.
+            return allocate_response(state, envelope, result, 0)
         response = short_waits.report_early_grant(state, envelope, result)
         if response is None:
             response = allocate_response(state, envelope, result, 0)
-            response.waited_ms = held_ms
+            response.waited_ms = reply.held_ms
             self._holders.add_to_reply(state, response, envelope, outcome, call)
         if self._notices is not None and len(granted := response.granted.allocations) == 1:
             session = origin.session

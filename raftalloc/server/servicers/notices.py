@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -38,6 +37,17 @@ class _Follow:
     call: Call
     held: dict[int, int]
     listener: Listener
+
+
+@dataclass(frozen=True, slots=True)
+class HeldReply:
+    """How long a reply was held, and whether its caller may still learn what has happened since."""
+
+    held_ms: int
+    is_authorized: bool
+
+
+NOT_HELD: Final = HeldReply(0, is_authorized=True)
 
 
 class NoticesServicer:
@@ -115,16 +125,20 @@ class NoticesServicer:
                 break
         return response
 
-    def hold_reply(self, request_id: int, seconds: float, call: Call) -> Steps[int]:
-        """Wait until a request leaves the queue or its call is `seconds` old. Return the milliseconds."""
-        call.hold_reply(call)
-        held_at = self._clock.monotonic()
-        seconds -= (call.held_at or 0) - call.started_at
-        if seconds > 0 and request_id in self._engine.state.queue.requests:
-            # The write is applied, so even a late reply is better than an error.
-            with suppress(TimeoutError), self._changes.listen([request_id], seconds, call.waker):
-                yield None
-        return round(1000 * (self._clock.monotonic() - held_at))
+    def hold_reply(self, request_id: int, seconds: float, call: Call) -> Steps[HeldReply]:
+        """Wait until a request leaves the queue, or its call is `seconds` old."""
+        assert call.idle is not None, "the dispatcher prepares a call that asks for this"
+        began_at = self._clock.monotonic()
+
+        def wait() -> Steps[None]:
+            assert call.held_at is not None
+            left = seconds - (call.held_at - call.started_at)
+            if left > 0 and request_id in self._engine.state.queue.requests:
+                with self._changes.listen([request_id], left, call.waker):
+                    yield None
+
+        is_authorized = yield from call.idle(call, wait())
+        return HeldReply(round(1000 * (self._clock.monotonic() - began_at)), is_authorized)
 
     def follow_grant(self, principal: str, session: int, allocation_id: int) -> int:
         """Add an allocation to the session's open `Follow`, and return that call's ID or 0."""

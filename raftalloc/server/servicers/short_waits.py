@@ -10,6 +10,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model.commands import CRITICAL, Allocate
 from raftalloc.core.model.records import QUEUED
 from raftalloc.core.query import views
+from raftalloc.core.quota import durations
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.responses import allocation_to_proto
 from raftalloc.server.rpc import STREAM
@@ -39,7 +40,7 @@ def parse_hold_seconds(envelope: CommandEnvelope, call: Call) -> float:
         return 0
     command = _command_of(envelope)
     # Nothing renews or withdraws the request until the reply names it.
-    hold_ms = min(int(text), REPLY_WAIT_MS_MAX, command.lease_ttl_ms / 4, command.wait_ms / 2)
+    hold_ms = min(int(text), REPLY_WAIT_MS_MAX, command.lease_ttl_ms / 8, command.wait_ms / 2)
     return min(hold_ms / 1000, (call.timeout_seconds or 0) / 2)
 
 
@@ -49,8 +50,10 @@ def share_next_entry(
     """Let a request wait for another call's entry, while equal requests show that it cannot start."""
     command = _command_of(envelope)
     state = engine.state
-    # With a duration, it could be backfilled past them.
-    if not state.queue.requests or command.duration_ms or command.priority >= CRITICAL:
+    # For GPU memory, finding the bucket would take a search of the cards.
+    if not state.queue.requests or command.priority >= CRITICAL or command.terms.gpu_memory_mib:
+        return
+    if _has_duration(state, command):  # It could be backfilled past them.
         return
     bucket = state.queue.buckets.find(to_queued(state, command, envelope.origin))
     if bucket is not None:
@@ -70,7 +73,7 @@ def report_early_grant(
         return None
     started = views.allocation(state, outcome.subject)
     # An end that the request did not ask for would need `imposed_end_ms`.
-    if started is None or (started.ends_ms and not _command_of(envelope).duration_ms):
+    if started is None or (started.ends_ms and not _has_duration(state, _command_of(envelope))):
         return None
     response = allocator_pb2.AllocateResponse(
         index=outcome.index or result.index,
@@ -79,6 +82,10 @@ def report_early_grant(
     )
     response.granted.allocations.append(allocation_to_proto(started))
     return response
+
+
+def _has_duration(state: State, command: Allocate) -> bool:
+    return durations.with_default(state, command).duration_ms > 0
 
 
 def _accepts_early_grant(envelope: CommandEnvelope) -> bool:

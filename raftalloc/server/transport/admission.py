@@ -111,6 +111,10 @@ class Admission:
     def leave(self, waker: Waker, rank: int) -> None:
         """Free a call's part of the window, or its place in the lane."""
         self._lanes[rank].discard(waker)
+        self.finish(waker)
+
+    def finish(self, waker: Waker) -> None:
+        """Free a call's part of the window, if it has one."""
         self._load -= self._active.pop(waker, 0)
         window = self._window()
         while self._load < window and self._admit_next():

@@ -13,7 +13,7 @@ it denies a call. If it cannot, the client tries another.
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -354,7 +354,8 @@ class Dispatcher:
                 raise NotLeader(leader)
             await self._authorizer.check_forwardable(call)
             self._interceptor.record_forward(rpc)
-            call.is_timed = multiplex.REPLY_WAIT not in call.metadata
+            if multiplex.REPLY_WAIT in call.metadata:
+                self._interceptor.limit_forwarded_wait(call)
             forward = partial(self.forwarder.unary, leader, rpc, data, call)
             if not rpc.long_poll:
                 return await forward()
@@ -431,7 +432,8 @@ class Dispatcher:
     def _serve_frequent(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
         """Authorize a call, run its handler and redact the result. Runs in the intake loop."""
         self._check_serving(rpc)
-        call.hold_reply = self._hold_reply
+        if multiplex.REPLY_WAIT in call.metadata:
+            call.idle = partial(self._idle, rpc)
         try:
             try:
                 self._authorizer.admit(rpc, request, call)
@@ -453,11 +455,24 @@ class Dispatcher:
         self._authorizer.redact(call, response)
         return response
 
-    def _hold_reply(self, call: Call) -> None:
-        """Free the capacity of a call whose work is done."""
-        self._admission.leave(call.waker, ESSENTIAL)
-        self._intake.end_hurry(call)
+    def _idle(self, rpc: Rpc, call: Call, wait: Steps[None]) -> Steps[bool]:
+        """Run the wait of an applied write as a long poll. Return whether the call is still authorized.
+
+        This raises no error, because the client would conclude that the write was not applied.
+        """
+        self._intake.step_aside(call)
         self._interceptor.record_held_reply(call)
+        with (
+            suppress(Unavailable, TimeoutError),
+            self._authorizer.open_stream(call.principal, "long polls"),
+            self.long_polls.track(lambda _: call.waker.set_result(None)),
+        ):
+            yield from wait
+        try:
+            self._authorizer.reauthorize(rpc, call)
+        except (Unauthenticated, Forbidden, Unavailable):
+            return False
+        return True
 
     def _serve_long_poll(self, rpc: Rpc, request: Message, call: Call) -> Steps[Message]:
         """Run a call that waits, and authorize it again before it reveals anything."""

@@ -106,8 +106,9 @@ class Intake:
             if lane is not None:
                 self._admission.leave(ticket, lane)
 
-    def end_hurry(self, call: Call) -> None:
-        """Stop keeping batches small for a CRITICAL call that only waits."""
+    def step_aside(self, call: Call) -> None:
+        """Free the admission of a call that only waits, and stop keeping batches small for it."""
+        self._admission.finish(call.waker)
         self._open_critical.discard(call.waker)
 
     def enter_loop(self, call: Call) -> Steps[None]:

@@ -11,6 +11,7 @@ import asyncio
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, RaftallocError, Unauthenticated
 from raftalloc.server.rpc import BULK_BYTES_MIN, REQUEST_ID
@@ -134,6 +135,13 @@ class CallInterceptor:
         """Stop counting and timing a call that only waits, or a queue would look like an overload."""
         call.held_at = self._clock.monotonic()
         self._add_load(call, -1)
+
+    def limit_forwarded_wait(self, call: Call) -> None:
+        """Let the leader hold a reply only far below the call limit, since a follower counts it as load."""
+        if self._calls.total < self._calls.limit * CALL_SHARES[LOW] / 2:
+            call.is_timed = False
+        else:
+            call.metadata = {**call.metadata, REPLY_WAIT: "0"}
 
     def record_forward(self, rpc: Rpc) -> None:
         self._metrics.rpc_forwarded(rpc.name)

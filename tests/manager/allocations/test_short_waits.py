@@ -110,3 +110,29 @@ def test_held_and_batched_requests_keep_their_order(with_one_core):
         assert tokens == sorted(tokens)
 
     with_one_core(scenario)
+
+
+def test_waiting_request_does_not_overtake_one_that_cannot_wait(with_one_core):
+    async def scenario(manager):
+        async def use_at_once():
+            async with manager.acquire(cpu=1) as held:
+                return held
+
+        async def gather():
+            return await asyncio.gather(use_at_once(), use(manager))
+
+        await use(manager)
+        first, second = await manager._connect().thread.call(gather())
+        assert first.fencing_token < second.fencing_token
+
+    with_one_core(scenario)
+
+
+def test_default_duration_needs_no_long_poll(with_one_core, calls):
+    async def scenario(manager):
+        await manager.set_quota("crawl", {}, default_duration="1h")
+        held = await wait_behind_a_holder(manager, use(manager))
+        assert held.ends_at is not None
+        assert calls["WaitForGrant"] == 0
+
+    with_one_core(scenario)

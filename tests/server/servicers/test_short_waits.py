@@ -6,7 +6,8 @@ import pytest
 
 from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.ranks import CRITICAL
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2
+from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.rpc import Call
@@ -26,6 +27,7 @@ class FullNode:
     def __init__(self, harness):
         self.replica = harness.replica._replica
         self.dispatcher = self.replica.dispatcher
+        self.harness = harness
         self.holder = None
 
     def start(self, method, message, metadata=(), timeout=FOREVER):
@@ -129,6 +131,39 @@ def test_withdrawal_ends_the_hold_and_keeps_the_reason(on_full_node):
         await until(lambda: node.pending_ids)
         await node.cancel(*node.pending_ids)
         assert (await waiter).queued.why.code == "NO_CAPACITY"
+
+    on_full_node(scenario)
+
+
+def test_revoked_token_does_not_learn_of_its_grant(on_full_node):
+    async def scenario(node):
+        admin = node.harness.admin
+        await node.harness.bind("alice", "agent")
+        token = await issue_token(admin, "alice", HOUR_MS)
+        metadata = {REPLY_WAIT: str(HOUR_MS), "authorization": f"Bearer {token.secret}"}
+        waiter = node.start("Allocate", request("a", **WHOLE_NODE), metadata)
+        await until(lambda: node.pending_ids)
+        await admin.access.revoke_token(access_pb2.RevokeTokenRequest(token_id=token.id))
+        await node.release()
+        assert (await waiter).WhichOneof("outcome") == "queued"
+
+    on_full_node(scenario)
+
+
+def test_shutdown_ends_the_hold_without_an_error(on_full_node):
+    async def scenario(node):
+        waiter = node.allocate()
+        await until(lambda: node.dispatcher.long_polls.count)
+        node.dispatcher.close()
+        assert (await waiter).queued.position == 1
+
+    on_full_node(scenario)
+
+
+def test_limit_on_long_polls_prevents_the_hold(on_full_node):
+    async def scenario(node):
+        node.dispatcher.long_polls._limit = 0
+        assert (await node.allocate()).queued.position == 1
 
     on_full_node(scenario)
 

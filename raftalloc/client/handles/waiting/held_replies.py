@@ -35,7 +35,7 @@ class HeldReplies:
     @contextmanager
     def joining(self) -> Iterator[int]:
         """Count a request as open during the block, and yield the milliseconds that its reply may wait."""
-        # A call of its own would overtake the requests that wait for a batch.
+        # A call of its own could overtake a batch inside the leader.
         is_held = self._held < self._held_max and not self._batched
         self._held += is_held
         self._batched += not is_held

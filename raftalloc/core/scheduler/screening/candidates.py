@@ -2,7 +2,7 @@
 
     status      woken by                              then screened against
     CAPACITY    a freed node                          that node
-    PROVIDER    a freed provider of one of its kinds  its providers, and all nodes
+    PROVIDER    a freed provider of one of its kinds  its providers; unless it is alone, all nodes
     QUOTA       a release under its quota             that quota, and all nodes
     QUOTA_KEPT  the same, or a change to the plans    that quota, and all nodes
     UNKNOWN     any pass                              all nodes
@@ -156,7 +156,7 @@ class Candidates:
         state = self._state
         fleet = state.fleet
         (woken,) = self.mask.nonzero()
-        # One bucket that lacked only a provider will probably start, and the screen costs more.
+        # A lone bucket whose provider has room again will probably start, and the screen costs more.
         is_handover = len(woken) == 1 and self._buckets.status[woken[0]] == PROVIDER
         if not (is_handover and state.rules.total_order):
             self._screen_by_all_nodes(woken)
