@@ -147,6 +147,8 @@ class Acquirer:
         self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
     ) -> None:
         """Send a request, and once more if the grant of a failed call may have been in its way."""
+        if self._needs_urgency(request):
+            deadline.needs_prompt_reply = True  # Only a long poll tests its connection with pings.
         follows_failure = bool(self._rollbacks.running) and not request.idempotency.key
         await self.submitter.submit(request, receipt, deadline)
         if follows_failure and receipt.response.rejected.code in SHORTAGES:
@@ -220,11 +222,13 @@ class Acquirer:
         response: allocator_pb2.AllocateResponse,
     ) -> Members:
         """Wait until no member is pending."""
-        urgent = self._is_urgent or 0 < request.lease_ttl_ms < URGENT_TTL_MS
         with contextlib.suppress(UnknownMethod):
-            return await self._polls.wait(queued.request_id, urgent=urgent)
+            return await self._polls.wait(queued.request_id, urgent=self._needs_urgency(request))
         await watch_until_decided(self._client, request.agent_id, queued, response)
         return None
+
+    def _needs_urgency(self, request: allocator_pb2.AllocateRequest) -> bool:
+        return self._is_urgent or 0 < request.lease_ttl_ms < URGENT_TTL_MS
 
     async def _look_up(self, request_id: int) -> types_pb2.Allocation:
         """Return the record of a request, which is empty if the server no longer knows it."""

@@ -12,12 +12,13 @@ from raftalloc.client.handles import monitor
 from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.session import Session
-from raftalloc.client.handles.waiting import polls
+from raftalloc.client.handles.waiting import held_replies, polls
 from raftalloc.client.rpc import pings, redial, retry
 from raftalloc.client.rpc.members import Members
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import Address
 from raftalloc.errors import InvalidRequest, Unauthenticated
+from raftalloc.server.servicers import short_waits
 from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.transport.multiplex import CallStream
 from tests.server.auth.support import HOUR_MS, open_harness
@@ -88,6 +89,7 @@ def serve(run, free_ports):
             await harness.bind("alice", "agent", quota="team")
             server = GrpcServer(harness.replica._replica.dispatcher, message_bytes=1 << 20)
             await server.start(Address("127.0.0.1", port))
+            await server.set_serving(serving=True)
             stack.push_async_callback(server.stop, 0)
             token = await issue_token(harness.admin, "alice", HOUR_MS)
             await scenario(Served(harness, stack, port, token))
@@ -128,7 +130,17 @@ def test_queued_request_gets_its_grant_from_one_call(serve, messages):
     serve(scenario)
 
 
-def test_grant_from_the_queue_is_followed_without_a_message(serve, messages):
+@pytest.mark.parametrize(
+    ("reply_wait_ms", "expected"),
+    [(0, ["Allocate", "WaitForGrant", "Release"]), (HOUR_MS, ["Allocate", "Release"])],
+    ids=["long poll", "held reply"],
+)
+def test_grant_from_the_queue_is_followed_without_a_message(
+    serve, messages, monkeypatch, reply_wait_ms, expected
+):
+    monkeypatch.setattr(held_replies, "UNNOTICED_WAIT_MS", reply_wait_ms)
+    monkeypatch.setattr(short_waits, "REPLY_WAIT_MS_MAX", reply_wait_ms)
+
     async def scenario(served):
         manager = await served.connect()
         blocker = await hold(manager, cpu=8)
@@ -142,7 +154,7 @@ def test_grant_from_the_queue_is_followed_without_a_message(serve, messages):
         await terminate(served.admin, held)
         await until(lambda: held.lost)
         assert held.lost.code == "TERMINATED"
-        assert messages == ["Allocate", "WaitForGrant", "Release"]
+        assert messages == expected
 
     serve(scenario)
 
@@ -433,8 +445,31 @@ def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve(scenario)
 
 
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_grant_arrives_after_the_connection_dies_during_a_held_reply(
+    serve, free_ports, monkeypatch, is_direct
+):
+    monkeypatch.setattr(Members, "is_replica", lambda *_: is_direct)
+
+    async def scenario(served):
+        proxy, (port,) = BlackHole(None, served.port), free_ports(1)
+        await proxy.start(port)
+        served.stack.push_async_callback(proxy.close)
+        blocker = await hold(await served.connect(), cpu=8)
+        await until(lambda: served.polls.count == 1)
+        waiter = asyncio.create_task(hold(await served.connect(port), wait="1h"))
+        await until(lambda: served.polls.count == 2)
+        proxy.generation += 1
+        await blocker.release()
+        assert (await waiter).node_id == "box"
+
+    serve(scenario)
+
+
 @pytest.mark.parametrize("fault", ["cut off", "stopped"])
 def test_failover_loses_no_notice_or_grant(run, tmp_path, free_ports, monkeypatch, fault):
+    monkeypatch.setattr(held_replies, "UNNOTICED_WAIT_MS", 0)  # The waiter must be in a long poll.
+
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster, AsyncExitStack() as stack:
 
