@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _GRPC_CLEANUP_S = 10.0
+_CLEANUP_ITERATIONS_MAX = 10
 _QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
 _SERVER_FIXTURES = {"plane", "postgres_server", "redis", "program", "shared_cluster"}
@@ -240,15 +241,24 @@ class Ports(Protocol):
 
 async def _run_and_check_tasks(coroutine: Coroutine[Any, Any, T], timeout: float) -> T:
     result = await asyncio.wait_for(coroutine, timeout)
-    await asyncio.sleep(0)  # Let cancelled tasks finish.
-    if calls := [
-        task for task in _other_tasks() if "_cygrpc" in repr(task) or "_AioCall" in repr(task)
-    ]:
-        # gRPC's internal tasks end only when its polling thread notifies them.
-        await asyncio.wait(calls, timeout=_GRPC_CLEANUP_S)
+    await _let_tasks_finish()
     left = _other_tasks()
     assert not left, f"the test left tasks running: {left}"
     return result
+
+
+async def _let_tasks_finish() -> None:
+    """Wait for cancelled tasks and closed calls, each of which may cancel further tasks as it ends."""
+    for _ in range(_CLEANUP_ITERATIONS_MAX):
+        await asyncio.sleep(0)
+        tasks = _other_tasks()
+        if calls := [task for task in tasks if "_cygrpc" in repr(task) or "_AioCall" in repr(task)]:
+            # gRPC's internal tasks end only when its polling thread notifies them.
+            _, still_open = await asyncio.wait(calls, timeout=_GRPC_CLEANUP_S)
+            if still_open:
+                return
+        elif not any(task.cancelling() for task in tasks):
+            return
 
 
 def _other_tasks() -> list[asyncio.Task[Any]]:
