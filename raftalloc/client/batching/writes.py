@@ -89,6 +89,13 @@ class _Batch:
     deadline: float
     has_begun: bool = False
 
+    @property
+    def can_be_overtaken(self) -> bool:
+        """Inside the leader, a single call can pass a batch. That matters only between requests."""
+        return not self.has_begun or any(
+            call.response_type is allocator_pb2.AllocateResponse for call in self.calls
+        )
+
 
 class WriteBatcher:
     """A batching front end to `Caller.write`. Bound to the event loop of its first call."""
@@ -106,10 +113,10 @@ class WriteBatcher:
         self._tracer = get_tracer()
 
     @property
-    def has_unsent(self) -> bool:
-        """Whether a call that bypasses the batches now would overtake an earlier one."""
-        return any(self._lanes.values()) or not all(
-            each.has_begun for each in self._batches.values()
+    def can_be_overtaken(self) -> bool:
+        """Whether a request that bypasses the batches now could be applied before an earlier call."""
+        return any(self._lanes.values()) or any(
+            each.can_be_overtaken for each in self._batches.values()
         )
 
     async def write(

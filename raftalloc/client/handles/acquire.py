@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-    OnQueued = Callable[[allocator_pb2.Queued], None]
-
 JOINING_GRACE_S: Final = 0.25
 """A request that joins this quickly reaches the server's deadline, and so is not recorded as cancelled."""
 URGENT_TTL_MS: Final = 20_000
@@ -62,11 +60,28 @@ class Decision:
     """Whether the lease expired before the client learned of a grant."""
 
 
+@dataclass(frozen=True, slots=True)
+class QueueListener:
+    """A callback for the reply that a request is queued."""
+
+    notify: Callable[[allocator_pb2.Queued], None]
+    is_urgent: bool
+    """Whether it must be called at once, instead of only after a short wait."""
+
+
 class Acquirer:
     """Submits allocation requests and waits for queued grants."""
 
-    def __init__(self, client: Client, rollbacks: Rollbacks, *, urgent: bool = False) -> None:
+    def __init__(
+        self,
+        client: Client,
+        rollbacks: Rollbacks,
+        *,
+        urgent: bool = False,
+        accepts_holds: bool = True,
+    ) -> None:
         self._client = client
+        self._accepts_holds = accepts_holds
         self._is_urgent = urgent
         self._rollbacks = rollbacks
         self._open: dict[Receipt, allocator_pb2.AllocateRequest] = {}
@@ -79,7 +94,7 @@ class Acquirer:
         self,
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None = None,
-        on_queued: OnQueued | None = None,
+        listener: QueueListener | None = None,
         deadline: WaitDeadline | None = None,
     ) -> Decision:
         """Return the outcome, waiting until `deadline`, which defaults to `request.wait_ms` from now.
@@ -91,7 +106,7 @@ class Acquirer:
         receipt = sent or Receipt()
         self._open[receipt] = request
         try:
-            decision = await self._decide(request, receipt, on_queued, deadline)
+            decision = await self._decide(request, receipt, listener, deadline)
         except asyncio.CancelledError:
             # With a caller's key, this only ends a wait: no receipt marks such a write as unknown.
             if self._open.pop(receipt, None) is not None:
@@ -106,7 +121,7 @@ class Acquirer:
             raise closed_error()
         return decision
 
-    def abandon_queued(self) -> None:
+    def abandlistener(self) -> None:
         """Roll back the requests that callers still wait for, before the client closes."""
         for receipt in [each for each in self._open if each.response is not None]:
             self._rollbacks.undo_request(self._open.pop(receipt), receipt)
@@ -116,12 +131,12 @@ class Acquirer:
         self,
         request: allocator_pb2.AllocateRequest,
         receipt: Receipt,
-        on_queued: OnQueued | None,
+        listener: QueueListener | None,
         deadline: WaitDeadline,
     ) -> Decision:
         sent_at = loop_time()
         if receipt.sender is None:
-            await self._submit(request, receipt, deadline)
+            await self._submit(request, receipt, listener, deadline)
         else:
             await asyncio.shield(receipt.sender.task)
         response = receipt.response
@@ -138,23 +153,28 @@ class Acquirer:
                 each.end_reason == LEASE_EXPIRED for each in granted
             )
             return Decision(granted, None, waited, response.index, response.replayed, has_lapsed)
-        if on_queued is not None:
-            on_queued(queued)
+        if listener is not None:
+            listener.notify(queued)
         decision = await self._await_outcome(request, response, queued, deadline)
         return replace(decision, replayed=response.replayed)
 
     async def _submit(
-        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
+        self,
+        request: allocator_pb2.AllocateRequest,
+        receipt: Receipt,
+        listener: QueueListener | None,
+        deadline: WaitDeadline,
     ) -> None:
         """Send a request, and once more if the grant of a failed call may have been in its way."""
-        if self._needs_urgency(request):
-            deadline.needs_prompt_reply = True  # Only a long poll tests its connection with pings.
+        # Only a long poll tests its connection with pings.
+        is_urgent = self._needs_urgency(request) or (listener is not None and listener.is_urgent)
+        accepts_hold = self._accepts_holds and not is_urgent
         follows_failure = bool(self._rollbacks.running) and not request.idempotency.key
-        await self.submitter.submit(request, receipt, deadline)
+        await self.submitter.submit(request, receipt, deadline, accepts_hold=accepts_hold)
         if follows_failure and receipt.response.rejected.code in SHORTAGES:
             receipt.response = None
             await wait_for_rollbacks(self._rollbacks.running.copy(), CLEANUP_TIMEOUT_S)
-            await self.submitter.submit(request, receipt, deadline)
+            await self.submitter.submit(request, receipt, deadline, accepts_hold=accepts_hold)
 
     async def _await_outcome(
         self,

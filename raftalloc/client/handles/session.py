@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Coroutine, Iterable, Sequence
 
     from raftalloc.client.client import Client
-    from raftalloc.client.handles.acquire import OnQueued
+    from raftalloc.client.handles.acquire import QueueListener
     from raftalloc.client.rpc.loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -67,7 +67,10 @@ class Session:
         self._timeout = timeout
         self._owns_rollbacks = rollbacks is None
         self.rollbacks = rollbacks or Rollbacks(client)
-        self._acquirer = Acquirer(client, self.rollbacks, urgent=urgent)
+        # Without a thread, `aclose` withdraws requests by their IDs, which a held reply delays.
+        self._acquirer = Acquirer(
+            client, self.rollbacks, urgent=urgent, accepts_holds=thread is not None
+        )
         self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()
         self.is_dropped = False
@@ -99,12 +102,12 @@ class Session:
         self,
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None = None,
-        on_queued: OnQueued | None = None,
+        listener: QueueListener | None = None,
         deadline: WaitDeadline | None = None,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
         deadline = deadline or WaitDeadline.of(self.client, request)
-        decision = await self._decide(request, sent, on_queued, deadline, names_deadlock=False)
+        decision = await self._decide(request, sent, listener, deadline, names_deadlock=False)
         allocation = self._to_handle(decision)
         try:
             await _read_cards(allocation, deadline)
@@ -179,7 +182,7 @@ class Session:
     async def acquire(
         self,
         request: allocator_pb2.AllocateRequest,
-        on_queued: OnQueued | None = None,
+        listener: QueueListener | None = None,
         deadline: WaitDeadline | None = None,
     ) -> Allocation:
         """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing.
@@ -187,7 +190,7 @@ class Session:
         Pass `deadline` if the request's wait began with earlier calls.
         """
         deadline = deadline or WaitDeadline.of(self.client, request)
-        decision = await self._decide_with_lease(request, on_queued, deadline)
+        decision = await self._decide_with_lease(request, listener, deadline)
         allocation = self._to_handle(decision)
         try:
             _check_grant(request, decision)
@@ -225,7 +228,7 @@ class Session:
         try:
             if pending := [task for task in self._pending if task.cancel()]:
                 await asyncio.wait(pending)
-            self._acquirer.abandon_queued()
+            self._acquirer.abandlistener()
             endings = [discard(each, CLEANUP_TIMEOUT_S) for each in list(self.acquired)]
             if self._owns_rollbacks:
                 endings.append(self.rollbacks.close(self._timeout))
@@ -239,7 +242,7 @@ class Session:
     async def _decide_with_lease(
         self,
         request: allocator_pb2.AllocateRequest,
-        on_queued: OnQueued | None,
+        listener: QueueListener | None,
         deadline: WaitDeadline,
     ) -> Decision:
         """Wait under the request's lease, and queue again if it lapsed, as after a suspend."""
@@ -251,7 +254,7 @@ class Session:
         try:
             while True:
                 decision = await self._decide(
-                    request, None, on_queued, deadline, names_deadlock=True
+                    request, None, listener, deadline, names_deadlock=True
                 )
                 was_pending = decision.refusal and decision.refusal.code == LEASE_EXPIRED
                 may_repeat = (was_pending or deadline.remaining_s) and not request.idempotency.key
@@ -269,7 +272,7 @@ class Session:
         self,
         request: allocator_pb2.AllocateRequest,
         sent: Receipt | None,
-        on_queued: OnQueued | None,
+        listener: QueueListener | None,
         deadline: WaitDeadline,
         names_deadlock: bool,
     ) -> Decision:
@@ -277,10 +280,8 @@ class Session:
         assert task is not None
         if self.thread is not None:  # On any other loop, the task is the application's.
             self._pending.add(task)
-        else:
-            deadline.needs_prompt_reply = True  # `aclose` can then withdraw only by request ID.
         try:
-            decision = await self._acquirer.acquire(request, sent, on_queued, deadline)
+            decision = await self._acquirer.acquire(request, sent, listener, deadline)
         finally:
             self._pending.discard(task)
         refusal = decision.refusal

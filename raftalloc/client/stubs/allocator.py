@@ -102,7 +102,7 @@ class AllocatorService(generated.AllocatorService):
         return response
 
     def _may_bypass_batches(self) -> bool:
-        return self._batcher is None or not self._batcher.has_unsent
+        return self._batcher is None or not self._batcher.can_be_overtaken
 
     async def _allocate_alone(
         self,

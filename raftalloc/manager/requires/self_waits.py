@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
-from raftalloc.client.handles.acquire import SHORTAGES
+from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
-from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from raftalloc.client.handles.session import Session
+    from raftalloc.client.handles.waiting.deadline import WaitDeadline
 
 STALL_S: Final = 5.0
 """How long a request waits for an idle result, which may yet be used or completed."""
@@ -98,13 +98,13 @@ class SelfWaitGuard:
                 watchers.pop().cancel()
             watchers.append(asyncio.create_task(self._watch(queued, scope)))
 
-        deadline = self._deadline or WaitDeadline.of(self._session.client, self._request)
         # Otherwise the watcher has nothing to do at first.
-        deadline.needs_prompt_reply = bool(self._caller.blocks_loop or self._rival_holds())
+        is_urgent = bool(self._caller.blocks_loop or self._rival_holds())
+        listener = QueueListener(on_queued, is_urgent)
         note = WAIT_NOTE.set(self._describe_own_future)
         try:
             async with asyncio.timeout(None) as scope:
-                return await submit(self._request, on_queued=on_queued, deadline=deadline)
+                return await submit(self._request, listener=listener, deadline=self._deadline)
         except TimeoutError:
             return Allocation(self._session, (), refusal=_DEADLOCK)
         finally:

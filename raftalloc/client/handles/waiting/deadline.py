@@ -41,8 +41,6 @@ class WaitDeadline:
         self._caller = client._caller
         self._ends_at = self._now() + wait_ms / 1000
         self._first_contact = client._first_contact
-        self.needs_prompt_reply = False
-        """Whether the caller must learn at once that its request is queued."""
 
     @classmethod
     def of(

@@ -27,7 +27,6 @@ class HeldReplies:
 
     def __init__(self) -> None:
         self._held = 0
-        self._batched = 0
         self._held_max = 1
         """Until a request has queued, a burst is better off in a batch."""
         self._streak = 0
@@ -35,10 +34,8 @@ class HeldReplies:
     @contextmanager
     def joining(self) -> Iterator[int]:
         """Count a request as open during the block, and yield the milliseconds that its reply may wait."""
-        # A call of its own could overtake a batch inside the leader.
-        is_held = self._held < self._held_max and not self._batched
+        is_held = self._held < self._held_max
         self._held += is_held
-        self._batched += not is_held
         try:
             # A longer hold delays the detection of a silent leader, so it needs evidence of a queue.
             has_just_queued = self._held_max == HELD_MAX and not self._streak
@@ -46,7 +43,6 @@ class HeldReplies:
             yield wait_ms if is_held else 0
         finally:
             self._held -= is_held
-            self._batched -= not is_held
 
     def record(self, response: AllocateResponse) -> None:
         if response.waited_ms or response.HasField("queued"):

@@ -39,8 +39,14 @@ class Submitter:
         self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
 
     async def submit(
-        self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
+        self,
+        request: allocator_pb2.AllocateRequest,
+        receipt: Receipt,
+        deadline: WaitDeadline,
+        *,
+        accepts_hold: bool = False,
     ) -> None:
+        """With `accepts_hold`, the leader may delay the reply to a queued request until its grant."""
         if not deadline.remaining_s:
             receipt.response = await self._send(request, receipt, None)
             return
@@ -49,19 +55,19 @@ class Submitter:
         try:
             if self._client._caller.outages.is_client_closed:
                 raise closed_error()
-            await self._join(request, receipt, deadline)
+            if accepts_hold and may_hold_reply(request):
+                await self._join_with_hold(request, receipt, deadline)
+            else:
+                await deadline.retry(partial(self._attempt, request, receipt))
         finally:
             slots.release()
         if not request.renews_wait:
             _check_remembered(receipt)
 
-    async def _join(
+    async def _join_with_hold(
         self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
     ) -> None:
         attempt = partial(self._attempt, request, receipt)
-        if deadline.needs_prompt_reply or not may_hold_reply(request):
-            await deadline.retry(attempt)
-            return
         with self._held_replies.joining() as reply_wait_ms:
             await deadline.retry(partial(attempt, reply_wait_ms=reply_wait_ms))
         self._held_replies.record(receipt.response)
