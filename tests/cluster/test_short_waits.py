@@ -1,18 +1,23 @@
-"""Tenants that cancel short waits at random moments, through a failover, neither leak nor exceed a slot."""
+"""Short waits on real replicas: through a follower, beside a release, and cancelled during a failover."""
 
 import asyncio
 import random  # noqa: TID251 - seeded
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from raftalloc import ResourceManager
-from raftalloc.api.v1.allocator_pb2 import ListRequest
+from raftalloc import ResourceManager, ResourceRequest
+from raftalloc.api.multiplex import REPLY_WAIT, REPLY_WAIT_MS_MAX
+from raftalloc.api.v1.allocator_pb2 import AllocateResponse, ListRequest
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.errors import OutcomeUnknown, Unavailable
+from tests.marks import release_source
 from tools.support.waiting import WAIT_TIMEOUT_S, more_than, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
+ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
+LAST_RELEASE_WITHOUT_HOLDS = "0.7.0"
 SLOTS = 4
 MANAGERS = 3
 TASKS_PER_MANAGER = 6
@@ -93,3 +98,63 @@ def test_cancellations_and_a_leader_kill_leak_no_slot(tmp_path, cancellations):
             assert not (await admin.client.allocator.list(ListRequest())).allocations
 
     asyncio.run(scenario())
+
+
+async def queue_through(cluster, replica_id):
+    """Return the reply to a request for a node that stays full, with the longest hold."""
+    request = ResourceRequest(agent_id="a", resources={"cpu": 1}, wait="1h", lease_ttl="1h")
+    message = request.to_message()
+    message.renews_wait = True
+    metadata = [(REPLY_WAIT, str(REPLY_WAIT_MS_MAX))]
+    while True:
+        try:
+            response, _ = await cluster.transport(replica_id).unary(
+                ALLOCATE, message, AllocateResponse, timeout=WAIT_TIMEOUT_S, metadata=metadata
+            )
+        except (Unavailable, OutcomeUnknown):  # The follower may not know the leader yet.
+            await asyncio.sleep(0.1)
+        else:
+            return response
+
+
+@asynccontextmanager
+async def follower_of_full_cluster(cluster):
+    await cluster.wait_responsive()
+    async with ResourceManager(cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
+        await manager.register_node("box", {"cpu": 1})
+        async with manager.acquire(cpu=1, lease_ttl="1h"):
+            leader = await cluster.wait_leader()
+            yield next(each for each in cluster.replica_ids if each != leader)
+
+
+def test_follower_forwards_a_hold(tmp_path, run):
+    async def scenario():
+        async with LocalCluster.create(tmp_path, any_ports=True) as cluster:
+            cluster.start()
+            async with follower_of_full_cluster(cluster) as follower:
+                # A slow commit can use up the whole hold.
+                for _ in range(5):
+                    response = await queue_through(cluster, follower)
+                    if response.waited_ms:
+                        break
+                return response
+
+    response = run(scenario(), timeout=2 * WAIT_TIMEOUT_S)
+    assert response.WhichOneof("outcome") == "queued"
+    assert response.waited_ms > 0
+
+
+@pytest.mark.heavy
+def test_older_leader_answers_a_forwarded_hold_at_once(tmp_path, monkeypatch, run):
+    async def scenario():
+        async with LocalCluster.create(tmp_path, any_ports=True) as cluster:
+            with monkeypatch.context() as patch:
+                patch.setenv("PYTHONPATH", str(release_source(LAST_RELEASE_WITHOUT_HOLDS)))
+                cluster.start()
+            async with follower_of_full_cluster(cluster) as follower:
+                await cluster.restart_replica(follower)
+                return await queue_through(cluster, follower)
+
+    response = run(scenario(), timeout=2 * WAIT_TIMEOUT_S)
+    assert response.WhichOneof("outcome") == "queued"
+    assert response.waited_ms == 0

@@ -2,9 +2,11 @@
 
 import asyncio
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from raftalloc import Priority
 from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.client.handles.waiting import held_replies
 from raftalloc.client.handles.waiting.held_replies import FREE_CAPACITY_STREAK
@@ -43,8 +45,8 @@ def with_one_core(run, embedded):
     return lambda scenario: run(main(scenario))
 
 
-async def use(manager):
-    async with manager.acquire(**REQUEST) as held:
+async def use(manager, **options):
+    async with manager.acquire(**REQUEST, **options) as held:
         return held
 
 
@@ -134,5 +136,47 @@ def test_default_duration_needs_no_long_poll(with_one_core, calls):
         held = await wait_behind_a_holder(manager, use(manager))
         assert held.ends_at is not None
         assert calls["WaitForGrant"] == 0
+
+    with_one_core(scenario)
+
+
+def test_preemptor_needs_no_long_poll(with_one_core, calls):
+    async def scenario(manager):
+        await manager.set_queue(preemption="lower_priority", grace="1h", min_run=0)
+        noticed = asyncio.Event()
+        async with manager.acquire(cpu=1, priority=Priority.LOW, on_notice=lambda _: noticed.set()):
+            preemptor = asyncio.create_task(use(manager, priority=Priority.HIGH))
+            await until(noticed.is_set)
+            assert not preemptor.done()
+        assert (await preemptor).waited > 0
+        assert calls["WaitForGrant"] == 0
+
+    with_one_core(scenario)
+
+
+def test_grant_after_a_hold_ends_before_a_later_reservation(with_one_core, calls):
+    async def scenario(manager):
+        now_ms = (await manager.client.usage.utilization()).at_ms
+        start = datetime.fromtimestamp(now_ms // 1000, UTC) + timedelta(days=30)
+        await manager.reserve_resources("audit", start, "1h", {"cpu": 1})
+        held = await wait_behind_a_holder(manager, use(manager))
+        assert calls["held"] == 1
+        assert held.ends_at == start
+
+    with_one_core(scenario)
+
+
+def test_draw_after_a_hold_ends_with_its_reservation(with_one_core, calls):
+    async def scenario(manager):
+        reservation = await manager.reserve_resources(
+            "audit", "earliest", "1h", {"cpu": 1}, agent_id=REQUEST["agent_id"]
+        )
+        async with manager.acquire(**REQUEST, reservation_id=reservation.id) as first:
+            waiter = asyncio.create_task(use(manager, reservation_id=reservation.id))
+            await until_pending(manager, REQUEST["agent_id"])
+        second = await waiter
+        assert calls["held"] == 2
+        assert second.waited > 0
+        assert second.ends_at == first.ends_at == reservation.end_time
 
     with_one_core(scenario)

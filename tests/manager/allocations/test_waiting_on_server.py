@@ -17,7 +17,7 @@ from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
-from tests.marks import release_source
+from tests.marks import heavy_after_first, release_source
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -27,7 +27,7 @@ TEAM = {"agent_id": "crawl-7d9f8-x2k4q", "agent_type": "team"}
 SHORT_TIMEOUT_S = 0.2
 
 
-@pytest.fixture(scope="module", params=["current", "0.5.0"])
+@pytest.fixture(scope="module", params=["current", *heavy_after_first(["0.5.0", "0.6.0", "0.7.0"])])
 def version(request):
     return request.param
 
@@ -170,7 +170,7 @@ def test_gathered_waiters_are_granted_without_listing(with_managers, network, ve
         await blocker.release()
         assert len(set(await waiters)) == 200
         assert not network.answered["List"]
-        assert (network.answered["WaitForGrant"] < 200) == (version == "current")
+        assert (network.answered["WaitForGrant"] < 200) == (version != "0.5.0")
         assert await live_ids(manager) == []
 
     with_managers(scenario)
@@ -293,7 +293,7 @@ def test_messages_name_holders_if_the_server_does(
         await manager.acquire(cpu=CORES, **TEAM)
         with pytest.raises(Rejected, match="not enough cpu") as caught:
             await manager.acquire(cpu=1, wait=wait, **TEAM)
-        assert ("holders of cpu" in str(caught.value)) == (version == "current")
+        assert ("holders of cpu" in str(caught.value)) == (version != "0.5.0")
         assert ("not enough cpu" in caplog.text) == bool(wait)
 
     with_managers(scenario)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.api.ranks import HIGH, MEDIUM
+from raftalloc.api.multiplex import REPLY_WAIT
+from raftalloc.api.ranks import HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.runtime.system import SystemClock, SystemRng
 from raftalloc.server.rpc import SERVICES, Call, Route, Rpc, build_rpc_table
@@ -78,6 +79,23 @@ def test_surge_is_shed_before_other_principals_and_higher_ranks():
         assert open_calls(["cron"] * 200, MEDIUM) == 100
         assert open_calls(["steady"] * 200, MEDIUM) == 24
         assert open_calls(["cron"], HIGH) == 1
+
+
+def test_forwarded_holds_leave_room_for_low_priority_calls():
+    interceptor = Harness(calls_max=100).interceptor
+    held = 0
+    with ExitStack() as open_holds:
+        for _ in range(200):
+            call = Call(metadata={REPLY_WAIT: "1500"})
+            with ExitStack() as open_call:
+                open_call.enter_context(interceptor.track(RPC, call, lambda: MEDIUM, 0))
+                interceptor.limit_forwarded_wait(call)
+                if call.metadata[REPLY_WAIT] != "0":
+                    held += 1
+                    open_holds.push(open_call.pop_all())
+        assert held > 0
+        for _ in range(held):  # Raises `Overloaded` if there is no room.
+            open_holds.enter_context(interceptor.track(RPC, Call(), lambda: LOW, 0))
 
 
 def test_successful_call_is_counted(run):
