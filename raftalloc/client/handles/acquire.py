@@ -54,7 +54,6 @@ class Decision:
     allocations: tuple[types_pb2.Allocation, ...]
     refusal: Refusal | None
     waited: float
-    index: int
     replayed: bool = False
     has_lapsed: bool = False
     """Whether the lease expired before the client learned of a grant."""
@@ -142,7 +141,7 @@ class Acquirer:
         response = receipt.response
         if response.WhichOneof("outcome") == "rejected":
             refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
-            return Decision((), refusal, 0.0, response.index, response.replayed)
+            return Decision((), refusal, 0.0, response.replayed)
         queued = queued_part(response)
         # The reply to a retry cannot tell how long the first attempt has been queued.
         is_queued_retry = response.replayed and response.waited_ms
@@ -152,7 +151,7 @@ class Acquirer:
             has_lapsed = response.replayed and all(
                 each.end_reason == LEASE_EXPIRED for each in granted
             )
-            return Decision(granted, None, waited, response.index, response.replayed, has_lapsed)
+            return Decision(granted, None, waited, response.replayed, has_lapsed)
         if listener is not None:
             listener.notify(queued)
         decision = await self._await_outcome(request, response, queued, deadline)
@@ -206,20 +205,17 @@ class Acquirer:
             )
         waited = loop_time() - started_at
         if len(allocations) >= max(request.count, 1):
-            return Decision(allocations, None, waited, allocations[0].index)
+            return Decision(allocations, None, waited)
         ended = types_pb2.Allocation()
         if not allocations:
             with contextlib.suppress(Unavailable):  # The record only adds detail to the rejection.
                 ended = await deadline.read(partial(self._look_up, queued.request_id))
         if ended.end_reason == CANCELLED and not cancel_index:
-            return Decision((), _cancellation(ended), waited, response.index)
+            return Decision((), _cancellation(ended), waited)
         refusal = _rejection_if_ended(ended, request.count) or _timeout_rejection(
             queued, waited, len(allocations), max(request.count, 1), ended
         )
-        index = cancel_index or response.index
-        return Decision(
-            allocations, refusal, waited, index, has_lapsed=ended.end_reason == LEASE_EXPIRED
-        )
+        return Decision(allocations, refusal, waited, has_lapsed=ended.end_reason == LEASE_EXPIRED)
 
     @contextlib.contextmanager
     def _renewing(
