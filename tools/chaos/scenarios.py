@@ -11,8 +11,10 @@ import itertools
 import random
 import time
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.api.multiplex import REPLY_WAIT_MS_MAX
 from raftalloc.api.v1 import access_pb2 as access
 from raftalloc.api.v1 import (
     admin_pb2,
@@ -54,12 +56,14 @@ PROVIDER_CALLERS: Final = 8
 BUDGETED: Final = f"{TENANT}-budget"
 OUTSIDER: Final = "auditor_99"
 NODE: Final = {"cpu": 8000, "memory": 32 * 1024}
-POOL_NODES: Final = {"secure": 3, "contended": 1, "booked": 2, "serviced": 1}
+POOL_NODES: Final = {"secure": 3, "contended": 1, "booked": 2, "serviced": 1, "slot": 1}
 """The pools that are dedicated to the tenant, and their sizes."""
 ELASTIC: Final = "elastic"
+RENEWED_WAITS_RULES: Final = 3
 PAUSE_SECONDS: Final = {
     "change_allocation": 1.0,
     "preempt": 1.0,
+    "take_turns": 1.0,
     "send_batches": 1.0,
     "reserve_window": 0.5,
     "reserve_otherwise": 2.0,
@@ -198,6 +202,16 @@ class Scenarios:
         explain = allocator.ExplainRequest(request=request, without_estimate=True)
         await call(tenant.allocator.explain, explain)
         await asyncio.sleep(2)
+
+    async def take_turns(self) -> None:
+        """Pass one slot from request to request. The leader holds each reply until its grant."""
+        status = await self._call(self._admin.admin.status, admin_pb2.StatusRequest())
+        if status.rules_version < RENEWED_WAITS_RULES:
+            return
+        allocate = partial(self._tenant.allocator.allocate, _reply_wait_ms=REPLY_WAIT_MS_MAX)
+        wait = {"wait_ms": 3000, "lease_ttl_ms": 20_000, "renews_wait": True}
+        for _ in range(3):
+            await self._call(allocate, _request("slot", NODE["cpu"], duration_ms=300, **wait))
 
     async def send_batches(self) -> None:
         """Allocate in columns, largest first, as a spread gang and over a stream."""

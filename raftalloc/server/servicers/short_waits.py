@@ -75,12 +75,13 @@ def report_early_grant(
     # An end that the request did not ask for would need `imposed_end_ms`.
     if started is None or (started.ends_ms and not _has_duration(state, _command_of(envelope))):
         return None
+    allocation = allocation_to_proto(started)
     response = allocator_pb2.AllocateResponse(
-        index=outcome.index or result.index,
+        index=allocation.index,
         replayed=outcome.replayed,
         waited_ms=max(started.granted_ms - result.at_ms, 1),
     )
-    response.granted.allocations.append(allocation_to_proto(started))
+    response.granted.allocations.append(allocation)
     return response
 
 

@@ -82,6 +82,7 @@ def test_reply_brings_the_grant_and_the_time_waited(on_full_node):
         released = await node.release()
         response = await waiter
         assert response.granted.allocations[0].index == released.index
+        assert response.index == released.index
         assert response.waited_ms > 0
         assert node.holder.waited_ms == 0
 
@@ -193,7 +194,8 @@ def test_request_behind_an_equal_one_shares_the_entry_of_a_release(on_full_node)
         second = node.allocate()
         await until(lambda: node.replica._proposer._deferred)
         released = await node.release()
-        await node.release(await first)
+        await first
+        await node.cancel(*node.pending_ids)
         assert (await second).index == released.index
 
     on_full_node(scenario)
