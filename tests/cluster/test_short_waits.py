@@ -153,6 +153,8 @@ def test_older_leader_answers_a_forwarded_hold_at_once(tmp_path, monkeypatch, ru
                 cluster.start()
             async with follower_of_full_cluster(cluster) as follower:
                 await cluster.restart_replica(follower)
+                while await cluster.wait_leader() == follower:
+                    await cluster.restart_replica(follower)
                 return await queue_through(cluster, follower)
 
     response = run(scenario(), timeout=2 * WAIT_TIMEOUT_S)

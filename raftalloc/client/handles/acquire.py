@@ -120,7 +120,7 @@ class Acquirer:
             raise closed_error()
         return decision
 
-    def abandlistener(self) -> None:
+    def abandon_queued(self) -> None:
         """Roll back the requests that callers still wait for, before the client closes."""
         for receipt in [each for each in self._open if each.response is not None]:
             self._rollbacks.undo_request(self._open.pop(receipt), receipt)

@@ -228,7 +228,7 @@ class Session:
         try:
             if pending := [task for task in self._pending if task.cancel()]:
                 await asyncio.wait(pending)
-            self._acquirer.abandlistener()
+            self._acquirer.abandon_queued()
             endings = [discard(each, CLEANUP_TIMEOUT_S) for each in list(self.acquired)]
             if self._owns_rollbacks:
                 endings.append(self.rollbacks.close(self._timeout))

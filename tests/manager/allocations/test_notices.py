@@ -143,6 +143,9 @@ def test_grant_from_the_queue_is_followed_without_a_message(
 
     async def scenario(served):
         manager = await served.connect()
+        # A hold lasts for at most half of an attempt.
+        caller = manager._connect().background.client._caller
+        monkeypatch.setattr(caller, "_attempt_timeout", WAIT_TIMEOUT_S)
         blocker = await hold(manager, cpu=8)
         await until(lambda: served.polls.count)
         messages.clear()
