@@ -3,17 +3,23 @@
 import pytest
 
 from tests.compat.decisions import first_difference, recorded_logs
+from tools.support.releases import RULES_VERSIONS
 
 SUBJECTS = sorted({name.rpartition("/")[0] for name in recorded_logs()})
-QUICK_SUBJECTS = "/scenarios"
+NEWEST_RELEASED = f"rules{max(RULES_VERSIONS.values())}"
+
+
+def tier_of(subject):
+    """Each release records the directed tests again, so CI replays only their newest recording."""
+    rules, _, source = subject.partition("/")
+    if source == "scenarios":
+        return ()
+    is_in_ci = rules == NEWEST_RELEASED or source in ("named", "random")
+    return pytest.mark.slow if is_in_ci else pytest.mark.heavy
 
 
 @pytest.mark.parametrize(
-    "subject",
-    [
-        pytest.param(subject, marks=() if subject.endswith(QUICK_SUBJECTS) else pytest.mark.slow)
-        for subject in SUBJECTS
-    ],
+    "subject", [pytest.param(subject, marks=tier_of(subject)) for subject in SUBJECTS]
 )
 def test_recorded_logs_produce_the_released_events(subject):
     names = [name for name in recorded_logs() if name.startswith(f"{subject}/")]

@@ -17,6 +17,7 @@ from raftalloc.core.state.root import State
 from tests.core.support import specimens
 from tests.core.support.replay_log import replay
 from tests.core.support.walk import Walk
+from tests.marks import heavy_after_first
 from tools.support.choices import SeededRandom
 
 pytestmark = pytest.mark.slow
@@ -42,7 +43,7 @@ def log(walk):
     return [entries.encode_entry(entry) for entry in walk.harness.entries]
 
 
-@pytest.mark.parametrize("hash_seed", ["0", "1", "random"])
+@pytest.mark.parametrize("hash_seed", heavy_after_first(["random", "0", "1"]))
 def test_another_process_computes_the_same_digests(log, walk, hash_seed, tmp_path):
     file = tmp_path / "log"
     file.write_bytes(msgpack.packb(log))

@@ -17,7 +17,7 @@ from raftalloc.core.state.reservations.protected_time import (
 from raftalloc.service.series import due_extensions
 from tests.core.support.commands import code_of, node, quota, reserve
 from tests.core.support.harness import Harness
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign, heavy_after_first, slow_after_first
 from tools.support.choices import SeededRandom
 
 pytestmark = pytest.mark.slow
@@ -122,7 +122,7 @@ def greedy_hours(seed, **fields):
     )
 
 
-@pytest.mark.parametrize("seed", range(campaign(short=2, long=50)))
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=2, long=50))))
 def test_no_sequence_of_bookings_exceeds_the_limit(seed):
     assert 14 * 24 < greedy_hours(seed) <= 31 * 24
 
