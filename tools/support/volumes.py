@@ -1,5 +1,6 @@
 """A real, small file system for tests of full disks."""
 
+import errno
 import os
 import shutil
 import subprocess
@@ -26,4 +27,10 @@ def small_volume(path):
 def leave_free(volume, free_bytes):
     """Fill a volume with the file `filler` until only `free_bytes` remain."""
     with (volume / "filler").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(volume).free - free_bytes)
+        while (excess := shutil.disk_usage(volume).free - free_bytes) > 0:
+            try:
+                os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), excess)
+            except OSError as error:
+                # Another process may have written since the measurement.
+                if error.errno != errno.ENOSPC:
+                    raise

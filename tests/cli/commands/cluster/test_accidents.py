@@ -11,6 +11,7 @@ import socket
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from raftalloc.cli.commands.cluster import readiness, up
@@ -23,6 +24,7 @@ from raftalloc.cli.replicas.run_file import RunFile
 from raftalloc.security.key_files import create_key_file
 from raftalloc.server.main import EXIT_DIRECTORY, main
 from tools.support.volumes import leave_free
+from tools.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -78,6 +80,13 @@ def pids():
 
 def crash():
     asyncio.run(LocalCluster.find(LOCAL).stop_replicas(seconds=0))
+
+
+def has_exited(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
 
 
 def change_port(kind, replica_id="n1"):
@@ -170,7 +179,10 @@ def test_replica_on_the_wrong_data_is_restarted_first(site, monkeypatch, tmp_pat
 def test_full_disk_is_named_and_leaves_no_unrecorded_replica(volume, site, raftalloc, monkeypatch):
     monkeypatch.chdir(volume)
     site.start(1)
+    workers = psutil.Process(*pids()).children(recursive=True)
     crash()
+    # The store outlives its replica, and writes and deletes files as it closes.
+    asyncio.run(until(lambda: all(map(has_exited, workers))))
     leave_free(volume, 0)
     assert "is full" in json.loads(raftalloc("status", "--json").stdout)["problems"][0]
     assert "free some disk space" in site.refusal("--detach")
