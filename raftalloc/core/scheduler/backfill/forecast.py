@@ -10,6 +10,8 @@ are free throughout 10:00 to 11:00, but only 4 throughout 10:00 to 12:00.
 
 from __future__ import annotations
 
+from functools import cached_property
+
 import numpy as np
 
 from raftalloc.core import work
@@ -22,6 +24,7 @@ from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.backfill import open_ended
+from raftalloc.core.scheduler.backfill.planned_quota import ChargedRows, QuotaForecast
 from raftalloc.core.state.fleet.matrix import score_rows
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
@@ -169,12 +172,24 @@ class IntervalCapacity:
 
     def ended_by(self, at_ms: int) -> Column:
         """Return the rows of the allocations that are gone at `at_ms`."""
+        return np.concatenate([self._released_by(at_ms), self._awaited])
+
+    def quota_at(self, at_ms: int) -> QuotaForecast:
+        state = self._forecast.state
+        released = self._released_by(at_ms)
+        return QuotaForecast(state, at_ms, released, self._awaited_usage, self.awaited_draws)
+
+    @cached_property
+    def _awaited_usage(self) -> ChargedRows:
+        return ChargedRows(self._forecast.state, self._awaited)
+
+    def _released_by(self, at_ms: int) -> Column:
         state = self._forecast.state
         released = timeline.allocations_released_by(state, at_ms)
         # A draw leaves its reservation's quota when the window closes, even if it runs on.
         is_draw = state.allocations.table.columns["reservation_id"][released] != 0
-        released = released[is_draw | ~open_ended.has_ignored_end(state, released)]
-        return np.concatenate([released, self._awaited])
+        certain: Column = released[is_draw | ~open_ended.has_ignored_end(state, released)]
+        return certain
 
     def label_counts(self, label: Label, tenant: str, at_ms: int) -> Column:
         """Count a tenant's allocations with a label that remain on each node at `at_ms`."""

@@ -40,6 +40,42 @@ _COUNT = -1
 _NO_ROWS: Column = np.zeros(0, np.int64)
 
 
+class ChargedRows:
+    """Allocation rows, with their usage by quota. Valid only while the state is unchanged."""
+
+    def __init__(self, state: State, rows: Column) -> None:
+        self.rows = rows
+        self._state = state
+        self._totals: dict[tuple[int, Agent | None], Column] = {}
+
+    def totals(self, column: int, agent: Agent | None) -> Column:
+        if (column, agent) not in self._totals:
+            self._totals[column, agent] = _usage_by_quota(self._state, self.rows, column, agent)
+        return self._totals[column, agent]
+
+
+def _usage_by_quota(state: State, rows: Column, column: int, agent: Agent | None) -> Column:
+    work.spend(50 + len(rows) // 10)
+    columns = state.allocations.table.columns
+    rows = rows[columns["replaces"][rows] == 0]  # A migration is charged to the original.
+    if agent:
+        rows = agent.select(state, rows)
+    if column == _COUNT:
+        amounts = np.ones(len(rows), np.int64)
+    elif column in state.kinds.derived:
+        flatten = unreserved_columns if column in state.kinds.sums else charged_columns
+        rows, kinds, amounts = flatten(state, rows)
+        amounts = np.where(kinds == column, amounts, 0)
+    else:
+        kinds = columns["kinds"][rows]
+        lines, parts = np.divmod(np.flatnonzero(kinds == column), kinds.shape[1])
+        rows = rows[lines]
+        amounts = columns["amounts"][rows, parts]
+    totals = np.zeros(len(state.quotas.parents), np.int64)
+    np.add.at(totals, columns["quota"][rows], amounts)
+    return totals
+
+
 class QuotaForecast:
     """Quota usage at `at_ms`, when the allocations in rows `ended` are gone.
 
@@ -49,12 +85,21 @@ class QuotaForecast:
     """
 
     def __init__(
-        self, state: State, at_ms: int, ended: Column = _NO_ROWS, awaited_draws: Column = _NO_ROWS
+        self,
+        state: State,
+        at_ms: int,
+        ended: Column = _NO_ROWS,
+        awaited: ChargedRows | None = None,
+        awaited_draws: Column = _NO_ROWS,
     ) -> None:
-        """`awaited_draws` are gone too, but return their reserved kinds to a window that is still open."""
+        """`awaited` rows are gone too. A search shares them between forecasts, to total them only once.
+
+        So are `awaited_draws`, but they return their reserved kinds to a window that is still open.
+        """
         self._state = state
         self._at_ms = max(at_ms, state.now_ms)
         self._ended = ended
+        self._awaited = awaited
         self._awaited_draws = awaited_draws
         self._released: dict[tuple[int, Agent | None], dict[int, int]] = {}
 
@@ -171,30 +216,10 @@ class QuotaForecast:
     def _sum_released(self, column: int, agent: Agent | None) -> dict[int, int]:
         """Total by quota row what the ended allocations and reservations no longer use."""
         state = self._state
-        rows = self._ended
-        if rows is _NO_ROWS:
+        if self._ended is _NO_ROWS:
             return {}
-        if len(self._awaited_draws):
-            rows = np.union1d(rows, self._draws_returning(column))
-        work.spend(50 + len(rows) // 10)
-        columns = state.allocations.table.columns
-        rows = rows[columns["replaces"][rows] == 0]  # A migration is charged to the original.
-        if agent:
-            rows = agent.select(state, rows)
-        totals = np.zeros(len(state.quotas.parents), np.int64)
-        if column == _COUNT:
-            np.add.at(totals, columns["quota"][rows], 1)
-        else:
-            if column in state.kinds.derived:
-                flatten = unreserved_columns if column in state.kinds.sums else charged_columns
-                rows, kinds, amounts = flatten(state, rows)
-                amounts = np.where(kinds == column, amounts, 0)
-            else:
-                kinds = columns["kinds"][rows]
-                lines, parts = np.divmod(np.flatnonzero(kinds == column), kinds.shape[1])
-                rows = rows[lines]
-                amounts = columns["amounts"][rows, parts]
-            np.add.at(totals, columns["quota"][rows], amounts)
+        totals = self._usage_of_ended(column, agent)
+        if column != _COUNT:
             reservations = () if agent else state.reservations.by_id.values()
             for reservation in reservations:
                 is_charged = reservation.open and not reservation.event.maintenance
@@ -205,6 +230,17 @@ class QuotaForecast:
                     totals[state.quotas.row(reservation.event.agent_type)] += amount
         (leaves,) = totals.nonzero()
         return dict(zip(leaves.tolist(), totals[leaves].tolist(), strict=True))
+
+    def _usage_of_ended(self, column: int, agent: Agent | None) -> Column:
+        awaited = self._awaited
+        if awaited is not None and len(self._awaited_draws):
+            # A draw whose window has closed is among the ended rows too.
+            rows = np.concatenate([self._ended, awaited.rows, self._draws_returning(column)])
+            return _usage_by_quota(self._state, np.unique(rows), column, agent)
+        totals = _usage_by_quota(self._state, self._ended, column, agent)
+        if awaited is not None and len(awaited.rows):
+            totals += awaited.totals(column, agent)
+        return totals
 
     def _draws_returning(self, column: int) -> Column:
         """Return the awaited draws whose reservations do not keep a column charged."""

@@ -51,7 +51,6 @@ from raftalloc.core.scheduler.backfill.forecast import (
     known_ends,
 )
 from raftalloc.core.scheduler.backfill.planned_quota import (
-    QuotaForecast,
     active_charges,
     bounded_quotas,
     plans_under,
@@ -577,11 +576,8 @@ class _Search:
         if plans and (bounded := bounded_quotas(state, option.agent_type)):
             plans = tuple(plans_under(state, plans, bounded[-1]))
         starts = (max(start_ms, plan.event.start_ms) for plan in plans)
-        draws = self._capacity.awaited_draws
         return all(
-            QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms), draws).allows(
-                charge, active_charges(state, plans, at_ms)
-            )
+            self._capacity.quota_at(at_ms).allows(charge, active_charges(state, plans, at_ms))
             for at_ms in dict.fromkeys((start_ms, *starts))
             if not end_ms or at_ms < end_ms
         )
