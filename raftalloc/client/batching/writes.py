@@ -91,7 +91,7 @@ class _Batch:
 
     @property
     def can_be_overtaken(self) -> bool:
-        """Inside the leader, a single call can pass a batch. That matters only between requests."""
+        """Whether it is unsent, or has a request that a single call could pass inside the leader."""
         return not self.has_begun or any(
             call.response_type is allocator_pb2.AllocateResponse for call in self.calls
         )

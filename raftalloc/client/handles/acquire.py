@@ -77,10 +77,10 @@ class Acquirer:
         rollbacks: Rollbacks,
         *,
         urgent: bool = False,
-        accepts_holds: bool = True,
+        accepts_held_replies: bool = True,
     ) -> None:
         self._client = client
-        self._accepts_holds = accepts_holds
+        self._accepts_held_replies = accepts_held_replies
         self._is_urgent = urgent
         self._rollbacks = rollbacks
         self._open: dict[Receipt, allocator_pb2.AllocateRequest] = {}
@@ -167,13 +167,17 @@ class Acquirer:
         """Send a request, and once more if the grant of a failed call may have been in its way."""
         # Only a long poll tests its connection with pings.
         is_urgent = self._needs_urgency(request) or (listener is not None and listener.is_urgent)
-        accepts_hold = self._accepts_holds and not is_urgent
+        accepts_held_reply = self._accepts_held_replies and not is_urgent
         follows_failure = bool(self._rollbacks.running) and not request.idempotency.key
-        await self.submitter.submit(request, receipt, deadline, accepts_hold=accepts_hold)
+        await self.submitter.submit(
+            request, receipt, deadline, accepts_held_reply=accepts_held_reply
+        )
         if follows_failure and receipt.response.rejected.code in SHORTAGES:
             receipt.response = None
             await wait_for_rollbacks(self._rollbacks.running.copy(), CLEANUP_TIMEOUT_S)
-            await self.submitter.submit(request, receipt, deadline, accepts_hold=accepts_hold)
+            await self.submitter.submit(
+                request, receipt, deadline, accepts_held_reply=accepts_held_reply
+            )
 
     async def _await_outcome(
         self,

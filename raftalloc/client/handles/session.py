@@ -69,7 +69,7 @@ class Session:
         self.rollbacks = rollbacks or Rollbacks(client)
         # Without a thread, `aclose` withdraws requests by their IDs, which a held reply delays.
         self._acquirer = Acquirer(
-            client, self.rollbacks, urgent=urgent, accepts_holds=thread is not None
+            client, self.rollbacks, urgent=urgent, accepts_held_replies=thread is not None
         )
         self.cleanups = CleanupTasks()
         self._pending: set[asyncio.Task[Any]] = set()

@@ -98,7 +98,7 @@ class SelfWaitGuard:
                 watchers.pop().cancel()
             watchers.append(asyncio.create_task(self._watch(queued, scope)))
 
-        # Otherwise the watcher has nothing to do at first.
+        # Only a blocked loop or a rival hold needs the watcher from the start.
         is_urgent = bool(self._caller.blocks_loop or self._rival_holds())
         listener = QueueListener(on_queued, is_urgent)
         note = WAIT_NOTE.set(self._describe_own_future)

@@ -44,9 +44,9 @@ class Submitter:
         receipt: Receipt,
         deadline: WaitDeadline,
         *,
-        accepts_hold: bool = False,
+        accepts_held_reply: bool = False,
     ) -> None:
-        """With `accepts_hold`, the leader may delay the reply to a queued request until its grant."""
+        """With `accepts_held_reply`, the leader may delay the reply to a queued request until its grant."""
         if not deadline.remaining_s:
             receipt.response = await self._send(request, receipt, None)
             return
@@ -55,8 +55,8 @@ class Submitter:
         try:
             if self._client._caller.outages.is_client_closed:
                 raise closed_error()
-            if accepts_hold and may_hold_reply(request):
-                await self._join_with_hold(request, receipt, deadline)
+            if accepts_held_reply and may_hold_reply(request):
+                await self._join_with_held_reply(request, receipt, deadline)
             else:
                 await deadline.retry(partial(self._attempt, request, receipt))
         finally:
@@ -64,7 +64,7 @@ class Submitter:
         if not request.renews_wait:
             _check_remembered(receipt)
 
-    async def _join_with_hold(
+    async def _join_with_held_reply(
         self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
     ) -> None:
         attempt = partial(self._attempt, request, receipt)

@@ -92,9 +92,10 @@ class QuotaForecast:
         awaited: ChargedRows | None = None,
         awaited_draws: Column = _NO_ROWS,
     ) -> None:
-        """`awaited` rows are gone too. A search shares them between forecasts, to total them only once.
+        """`awaited` and `awaited_draws` also count as ended.
 
-        So are `awaited_draws`, but they return their reserved kinds to a window that is still open.
+        A search shares `awaited` between its forecasts, so that it is totalled once. The draws return
+        their reserved kinds to a window that is still open.
         """
         self._state = state
         self._at_ms = max(at_ms, state.now_ms)
