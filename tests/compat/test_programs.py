@@ -70,28 +70,13 @@ ALLOCATORS = {
     "used embedded data": "embedded",
 }
 
-_TOOK_GRANT = "a second call took the grant of running work"
-_NOT_PICKLED = "a decorated function could not be pickled"
 _RAN_UNHELD = "a block that entered a released handle ran without a grant"
 _REUSED_HANDLES = {
     "acquire_reused": ([1, 0], _RAN_UNHELD),
     "acquire_reused_async": ([1, 0], _RAN_UNHELD),
     "acquire_reused_unawaited": ("RuntimeError", "Python's own error gave no remedy"),
 }
-DIFFERENCES = {
-    "0.6.0": {
-        **_REUSED_HANDLES,
-        "requires_task_arguments": ([[0], [1], [2]], f"no call was deferred, since {_TOOK_GRANT}"),
-        "requires_tasks": ("together", _TOOK_GRANT),
-        "requires_long_future": ("together", _TOOK_GRANT),
-        "requires_future_without_wait": ("together", _TOOK_GRANT),
-        "requires_cloudpickle": ("TypeError", _NOT_PICKLED),
-        "requires_joblib": ("PicklingError", _NOT_PICKLED),
-        "requires_dask": ("TokenizationError", _NOT_PICKLED),
-        "blank embedded data": ("embedded", "any embedded data hid the cluster"),
-    },
-    "0.7.0": _REUSED_HANDLES,
-}
+DIFFERENCES = {"0.7.0": _REUSED_HANDLES, "0.8.0": {}}
 """By release and program, the result in that release and its reason."""
 
 

@@ -18,6 +18,7 @@ RELEASES = {
     "0.5.0": "3016cb5d",
     "0.6.0": "ee12ab12",
     "0.7.0": "618da405",
+    "0.8.0": "d0188290",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
 RULES_VERSIONS = {
@@ -28,6 +29,7 @@ RULES_VERSIONS = {
     "0.5.0": 5,
     "0.6.0": 6,
     "0.7.0": 7,
+    "0.8.0": 8,
 }
 """The newest rules version of each release."""
 

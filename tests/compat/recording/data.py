@@ -39,6 +39,7 @@ STEPS = (
     ("node register memo cache.redis=512 --provider", 0),
     ("node register spare network=100", 0),
     ("node drain spare --start 3600d --duration 4h", 0),
+    ("quota set archiver disk.*=100", 0),
     ("limit set openai requests=600/min", 0),
     ("limit set billed requests=6000/s", 0),
     ("price set cpu=0.04 gpu=2 billed:input_tokens=2.5 billed:output_tokens=10", 0),
