@@ -237,6 +237,7 @@ class Writer:
                 stream=stream,
                 delay=call.delay_seconds,
                 is_blocked=call.is_blocked,
+                peer=call.peer,
             )
         self._set_trailers(call, result)
         return result

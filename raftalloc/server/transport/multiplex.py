@@ -218,7 +218,10 @@ class CallStream:
     def _start(self, sent: UnaryCall) -> None:
         caller = self._caller
         call = Call(
-            caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
+            caller.principal,
+            certificates=caller.certificates,
+            expires_ms=caller.expires_ms,
+            peer=caller.peer,
         )
         try:
             rpc = self._parse_envelope(sent, call)

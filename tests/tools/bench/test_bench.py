@@ -101,6 +101,7 @@ def test_busy_benchmark_takes_grants_from_the_queue(run_bench):
         ("steady", "steady_replicated_paced"),
         ("queue", "queue"),
         ("bystanders", "beside_provider"),
+        ("shedding", "shedding"),
         ("fan_out", "fan_out_2000"),
         ("surge", "surge_1000"),
         ("maintenance", "restart_away"),

@@ -7,7 +7,8 @@ An unpaced load reports a peak only together with what was saturated; see `satur
 
     steady          500 on a fleet with free capacity: at 10,000 tasks a minute, and then unpaced
     queue           1,000 compete for 60 nodes, at the same two rates
-    bystanders      10,000 unrelated tasks a minute, while 150 wait for GPUs, a provider or a quota
+    bystanders      10,000 tasks a minute: without a queue, and while 150 wait for GPUs, a provider or a quota
+    shedding        200 offer twice the peak rate of a slowed replica, and count their errors by type
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
     maintenance     200 keep a deep queue through rolling restarts, crashes and slow disks
@@ -42,7 +43,7 @@ from typing import Final
 from tools.bench.agents import agents
 from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
-from tools.bench.busy.managers import bystanders, loads, maintenance
+from tools.bench.busy.managers import bystanders, loads, maintenance, shedding
 from tools.bench.busy.replica import Load
 from tools.bench.busy.shortages import SHORTAGES
 from tools.bench.busy.simulated import stages as simulated
@@ -57,6 +58,7 @@ BASELINE: Final = "0.8.0"
 AGENTS: Final = 2_000
 LOAD_SECONDS: Final = 15
 CALLER_ROUNDS: Final = 4
+BYSTANDER_SECONDS: Final = 5
 QUICK_RATE: Final = 17
 """The tasks per second of the paced loads in a quick run, and of `paced` without a baseline."""
 FREE: Final = Load(workload.NODES, workload.NODES, (AGENTS,))
@@ -71,16 +73,16 @@ LOADS: Final = {
 STEADY: Final = replace(FREE, agents=(500,), rate=10_000 / 60)
 FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
-MANAGER_CASES: Final = ("steady", "queue", "bystanders", "fan_out", "surge", "maintenance")
+MANAGER_CASES: Final = ("steady", "queue", "shedding", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
-CASES: Final = (*MANAGER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
+CASES: Final = (*MANAGER_CASES, "bystanders", *LOADS, "callers", "holders", *SIMULATED_CASES)
 _WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
 _PACED_STAGES: Final = (
     "paced",
     "steady_paced",
     "steady_replicated_paced",
     "queue_paced",
-    "beside_provider",
+    *(f"beside_{queue}" for queue in bystanders.QUEUES),
 )
 _BASELINE_PREFIX: Final = "baseline_"
 
@@ -105,6 +107,9 @@ def _compare_case(context: Context, baseline: Path | None, case: str, run: int) 
     """Run one case on the working tree, and on the release if the case needs it."""
     if case == "callers":
         _measure_callers(context, baseline, run)
+    elif case == "bystanders":
+        if run == 0:  # Its replicas stay up for all runs.
+            _measure_bystanders(context, baseline)
     elif case == "decisions":
         if baseline and run == 0:
             _compare_decisions(context, baseline)
@@ -159,6 +164,21 @@ def _measure_callers(context: Context, baseline: Path | None, run: int) -> None:
             context.figures.add(NAME, f"{prefix}callers_{name}", value, unit)
 
 
+def _measure_bystanders(context: Context, baseline: Path | None) -> None:
+    for queue in bystanders.QUEUES:
+        context.log(f"bystanders: beside {queue}")
+        measuring = bystanders.measure(
+            context.directory / f"{NAME}-bystanders-{queue}",
+            _trees_by_prefix(baseline),
+            queue,
+            rate=QUICK_RATE if context.quick else STEADY.rate,
+            seconds=BYSTANDER_SECONDS / (2 if context.quick else 1),
+            runs=context.runs,
+        )
+        for prefix, results in asyncio.run(measuring):
+            _record(context, prefix, {f"beside_{queue}": results})
+
+
 def _measure_baseline(context: Context, tree: Path, case: str, run: int) -> None:
     """Go on without the release's figures if it fails. Its garbage collection can cause an election."""
     try:
@@ -206,13 +226,12 @@ async def _measure_managers(
     if case == "maintenance":
         load = replace(LOADS["deep"].divided_by(40 if context.quick else 10), replicas=3)
         return await maintenance.measure(directory, load, divisor)
-    rate = QUICK_RATE if context.quick else STEADY.rate
-    if case == "bystanders":
-        return {
-            f"beside_{name}": await bystanders.measure(directory / name, tree, name, rate, seconds)
-            for name in (("provider",) if is_baseline else bystanders.QUEUES)
-        }
+    if case == "shedding":
+        managers = shedding.MANAGERS // divisor
+        seconds = shedding.OVERLOAD_SECONDS / divisor
+        return {case: await shedding.measure(directory, tree, managers, seconds)}
     if case == "queue":
+        rate = QUICK_RATE if context.quick else STEADY.rate
         # More managers would saturate their own core before the replica's.
         load = replace(LOADS["deep"].divided_by(2 * divisor), rate=0 if is_baseline else rate)
         return await loads.measure_queue(directory, tree, load, seconds, case)
@@ -250,12 +269,16 @@ def _compare_with_targets(figures: Figures) -> None:
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
         ("one caller's latency", "callers_single_p50", "at most 1.05"),
         ("rate of 64 callers", "callers_concurrent", "at least 0.95"),
-        (
-            "grants per CPU second beside an API's queue",
-            "beside_provider_grants_per_cpu",
-            "at least 0.95",
+        ("peak rate, free capacity", "free_grants", "at least 0.95"),
+        ("CRITICAL latency at the peak rate", "free_critical_p50", "at most 1.05"),
+        *(
+            (f"leader's CPU beside {queue}", f"beside_{queue}_cpu", "at most 0.85")
+            for queue in bystanders.QUEUES
         ),
-        ("median latency beside an API's queue", "beside_provider_p50", "at most 1.05"),
+        *(
+            (f"CRITICAL latency beside {queue}", f"beside_{queue}_critical_p50", "at most 1.05")
+            for queue in bystanders.QUEUES
+        ),
         ("rate of batches of 100", "callers_batch_100", "at least 0.95"),
         ("rate of batches of 1,000", "callers_batch_1000", "at least 0.95"),
         ("CPU for idle holders", "holders_cpu", "at most 1.1"),
@@ -290,6 +313,8 @@ def _compare_with_targets(figures: Figures) -> None:
         figures.relate(label, (NAME, figure), [(NAME, _BASELINE_PREFIX + figure, 1.0)])
         label = f"CPU beside {name}, {queue} with requeued victims / without (target: at most 2)"
         figures.relate(label, (NAME, f"{name}_{queue}_with_victims_cpu"), [(NAME, figure, 1.0)])
+    label = "OutcomeUnknown / failed calls at twice the peak (target: under 0.05)"
+    figures.relate(label, (NAME, "shedding_unknown"), [(NAME, "shedding_errors", 1.0)])
     for stage in _PACED_STAGES:
         if (p99_ms := figures.median(NAME, f"{stage}_p99")) is not None:
             figures.ratios[f"p99 of {stage} / 100 ms (target: under 1)"] = round(p99_ms / 100, 3)

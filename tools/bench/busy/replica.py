@@ -201,7 +201,7 @@ async def _observe(
         before = await read_counters()
         await generators.collect()
         meter = UtilizationMeter(running, [child.pid for child in generators.children])
-        critical_seconds = await _probe(manager, seconds)
+        critical_seconds = await probe_critical(manager, seconds, PROBE_INTERVAL_SECONDS)
         utilization = meter.read()
         spent = {name: value - before[name] for name, value in (await read_counters()).items()}
         tally = await generators.collect()
@@ -252,12 +252,12 @@ def _summarize_latencies(by_priority: dict[str, list[float]]) -> Results:
     return results
 
 
-async def _probe(manager: ResourceManager, seconds: float) -> list[float]:
+async def probe_critical(manager: ResourceManager, seconds: float, interval: float) -> list[float]:
     """Make CRITICAL requests that always fit, and return how long each took."""
     latencies = []
     end = time.perf_counter() + seconds
     while (started := time.perf_counter()) < end:
         async with manager.acquire(memory="1MiB", agent_id="t1_probe", priority="CRITICAL"):
             latencies.append(time.perf_counter() - started)
-        await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+        await asyncio.sleep(interval)
     return latencies

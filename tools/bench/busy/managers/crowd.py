@@ -35,6 +35,12 @@ class Crowd:
     async def saturate(self) -> None:
         await self.child.call("saturate")
 
+    async def pause(self) -> None:
+        await self.child.call("set_paused", is_paused=True)
+
+    async def resume(self) -> None:
+        await self.child.call("set_paused", is_paused=False)
+
     async def wait_until(self, condition: Callable[[Record], bool]) -> None:
         async with asyncio.timeout(_WAIT_SECONDS):
             await self._collect()

@@ -65,6 +65,7 @@ class Programs:
         self._unanswered: dict[str, tuple[float, asyncio.Event]] = {}
         self._has_begun = asyncio.Event()
         self._needs_prompt_replies = False
+        self._is_paused = False
         self._release_interval = 0.0
         self._next_release = 0.0
         self._speed_up = workload.SPEED_UP
@@ -101,7 +102,12 @@ class Programs:
         rng = Random(number)
         while True:
             options = _task_options(SHORTAGES[shortage].draw_competing(rng, teams, number))
-            await self._hold(number, f"{COMPETING}{number % teams}", rng.uniform(1, 3), **options)
+            tenant = f"{COMPETING}{number % teams}"
+            held = await self._acquire(number, tenant, asyncio.Event(), **options)
+            await asyncio.sleep(rng.uniform(1, 3))
+            while self._is_paused:  # noqa: ASYNC110 - an event would end all holds together
+                await asyncio.sleep(rng.uniform(1, 3))
+            await self._release(held)
 
     async def unrelated(self, number: int, shortage: str, interval: float) -> None:
         """Start a task that needs nothing scarce once per interval, whatever became of the last."""
@@ -109,8 +115,17 @@ class Programs:
         first = time.perf_counter() + interval * number / len(self._managers)
         for due in count(first, interval):
             await asyncio.sleep(due - time.perf_counter())
+            if not self._is_paused:
+                options = _task_options(SHORTAGES[shortage].draw_unrelated(rng, 1, number))
+                self._spawn(self._hold(number, UNRELATED, 0.5, **options))
+
+    async def closed_loop(self, number: int, shortage: str) -> None:
+        """Run the tasks of `unrelated` back to back and without a hold, until a pause."""
+        await asyncio.sleep(number / STARTS_PER_SECOND)
+        rng = Random(number)
+        while not self._is_paused:
             options = _task_options(SHORTAGES[shortage].draw_unrelated(rng, 1, number))
-            self._spawn(self._hold(number, UNRELATED, 0.5, **options))
+            await self._hold(number, UNRELATED, 0, **options)
 
     async def hold(self, number: int, tenant: str) -> None:
         """Hold a lease and do nothing."""
@@ -172,6 +187,10 @@ class Programs:
         """Also shorten the tasks, so that neither the managers' number nor the fleet limits their rate."""
         self._speed_up = _SATURATING_SPEED_UP
         await self._pace(0)
+
+    async def _set_paused(self, *, is_paused: bool) -> None:
+        """While paused, `compete` releases nothing and `unrelated` starts nothing."""
+        self._is_paused = is_paused
 
     async def _collect(self) -> dict[str, Any]:
         record = self._record
