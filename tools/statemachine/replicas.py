@@ -25,6 +25,7 @@ from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
 from tools.statemachine.card_memory import CardMemoryCheck
 from tools.statemachine.dormant_searches import check_dormant_searches
+from tools.statemachine.idle_capacity import check_idle_capacity
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.model_limits import check_model_limits
 from tools.statemachine.sum_limits import check_sum_limits, measure_sums
@@ -118,6 +119,7 @@ class Replicas:
             check_sum_limits(live, sums, entry, events)
             _check_plans_converge(events)
             check_dormant_searches(live)
+            check_idle_capacity(live)
             for key, card in _allocated_cards(live).items():
                 assert cards.get(key, card) == card, f"the card of {key} changed"
         if rules_version >= RULES_3:

@@ -16,6 +16,7 @@ from tests.core.oracle.reference import Request, World, parts
 Source = events.Queued | commands.Allocate
 """A pending or a new request."""
 IMPOSED_END_MIN_MS = 600_000
+SHORT_RUN_MS_MAX = 300_000
 _NEW_ID = 1 << 60
 
 
@@ -58,7 +59,7 @@ def respected_plans(world: World, source: Source) -> list[events.Promised]:
         settings.preemption != commands.NO_PREEMPTION or settings.reclaim != commands.NO_RECLAIM
     )
     is_short = settings.backfill != commands.NO_BACKFILL and (
-        0 < source.duration_ms <= min(settings.ageing_ms / 12, 300_000)
+        0 < source.duration_ms <= min(settings.ageing_ms / 12, SHORT_RUN_MS_MAX)
     )
     may_pass = may_evict or is_short
     plans = [plan for plan in plans_ahead(world, source) if not (plan.expires_ms and may_pass)]

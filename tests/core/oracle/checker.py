@@ -76,6 +76,7 @@ class Oracle:
         reservations.check_guarantees(self.world)
         reservations.check_imposed_ends(self.world)
         self._check_no_pending_request_fits()
+        planned_starts.check_no_idle_capacity(self.world)
 
     def follow(self, entry: Entry, records) -> None:
         """Update the model without checking the entry."""

@@ -22,6 +22,7 @@ def check_plan(world: World, plan: Promised) -> None:
     assert all(kind.startswith(PROVIDER_BASES) for kind in plan.spare_kinds)
     if _is_tightened(world.plans.get(plan.request_id), plan):
         return
+    assert plan.nodes or _may_lack_quota(world, queued), "a request with quota keeps no capacity"
     if plan.expires_ms:
         assert plan.expires_ms > world.now_ms
         waited_ms = world.now_ms - world.waiting[plan.request_id].since_ms
@@ -56,10 +57,37 @@ def _turns(world: World, queued: Queued) -> list[Queued]:
 
 
 def check_dropped(world: World, plan: Promised) -> None:
-    """A plain plan lasts until it is missed, infeasible or futile, or there are too many."""
+    """A plain plan lasts until it is missed, infeasible, futile or short of quota, or there are too many."""
+    if _may_lack_quota(world, world.waiting[plan.request_id].queued):
+        return
     is_surplus = len(world.plans) > 16
     if not (plan.held or plan.expires_ms or is_surplus or _may_be_futile(world, plan)):
         assert plan.start_ms < world.now_ms or not is_feasible(world, plan), "a plan was dropped"
+
+
+def check_no_idle_capacity(world: World) -> None:
+    """No plan keeps capacity for a request that only a quota stops, unless an end is imminent."""
+    ends = [live.ends_ms for live in world.live.values() if live.ends_ms]
+    ends += [each.made.end_ms for each in world.reservations.values()]
+    if min(ends, default=inf) <= world.now_ms + admission.SHORT_RUN_MS_MAX:
+        return
+    for plan in world.plans.values():
+        queued = world.waiting[plan.request_id].queued
+        if plan.nodes and not (plan.held or queued.reservation_id):
+            run = Request.of(queued), admission.members_of(queued), admission.end_of(world, queued)
+            assert not (world.over_quota(*run) and world.fits(*run)), (
+                f"idle capacity is kept: {plan}"
+            )
+
+
+def _may_lack_quota(world: World, queued: Queued) -> bool:
+    run = Request.of(queued), admission.members_of(queued), admission.end_of(world, queued)
+    return bool(
+        world.over_quota(*run)
+        or queued.reservation_id
+        or admission.quota_may_be_held(world, queued)
+        or admission.budget_may_be_committed(world, queued.agent_type, queued.demand)
+    )
 
 
 def _may_be_futile(world: World, plan: Promised) -> bool:

@@ -28,6 +28,7 @@ WAIT = CapacityAwaited(1, 0, CPU, (), 100, 200, nodes=("n1",), suppliers=("n1",)
     ("plan", "kind"),
     [
         (build_planned_start(PLACED), PlanKind.BACKFILL),
+        (build_planned_start(replace(PLACED, nodes=(), suppliers=())), PlanKind.QUOTA_START),
         (build_planned_start(HOLD), PlanKind.HOLD),
         (build_planned_start(UNPLACED_HOLD), PlanKind.HOLD),
         (build_planned_start(QUOTA_HOLD), PlanKind.QUOTA_HOLD),

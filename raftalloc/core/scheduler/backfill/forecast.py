@@ -106,7 +106,7 @@ class IntervalCapacity:
         if len(draws := open_ended.open_ended_draws(forecast.state)):
             self._await_with_draws(awaited, draws)
         elif len(awaited):
-            self._awaited_totals = _total_resources(forecast.state, awaited)
+            self._awaited_totals = total_resources(forecast.state, awaited)
         upcoming = forecast.state.reservations.upcoming()
         starts = [reservation.event.start_ms for reservation in upcoming]
         starts += [planned.event.start_ms for planned in ahead]
@@ -124,7 +124,7 @@ class IntervalCapacity:
         self.awaited_draws = draws[is_awaited]
         self._awaited = awaited[~np.isin(awaited, draws)]
         if len(awaited):
-            self._awaited_totals = _total_resources(state, self._awaited)
+            self._awaited_totals = total_resources(state, self._awaited)
             if is_awaited.any():
                 returns = open_ended.unreserved_returns(state, draws[is_awaited])
                 returns.add_to(*self._awaited_totals)
@@ -250,7 +250,7 @@ def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free
             device_free[row, device] -= units
 
 
-def _total_resources(state: State, rows: Column) -> tuple[Column, Column]:
+def total_resources(state: State, rows: Column) -> tuple[Column, Column]:
     """Total the allocations in `rows` by supplier, as `(fleet rows, kinds)` and `(fleet rows, devices)`."""
     work.spend(len(rows) // 5)
     columns = state.allocations.table.columns

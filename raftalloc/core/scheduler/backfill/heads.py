@@ -57,7 +57,7 @@ def needs_plan(state: State, request_id: int) -> bool:
 
 def awaits_release(state: State, plan: PlannedStart) -> bool:
     """Return whether any release can outdate the plan of a request within the backfill depth."""
-    return state.rules.ranked_holds and plan.kind.expires and plan.awaits_only_quota(state.rules)
+    return state.rules.ranked_holds and plan.awaits_only_quota(state.rules)
 
 
 def can_plan(state: State) -> bool:

@@ -89,6 +89,11 @@ class PlanKind(Enum):
         Passer.RANK | Passer.EARLY | Passer.BOOKING,
         Ending.MISSED | Ending.NO_ROOM | Ending.SURPLUS | Ending.REVIEW,
     )
+    QUOTA_START = (
+        Owner.REQUEST,
+        Passer.RANK | Passer.EARLY | Passer.BOOKING,
+        Ending.MISSED | Ending.SURPLUS | Ending.REVIEW | Ending.FREE_QUOTA,
+    )
     HOLD = (
         Owner.REQUEST,
         Passer.RANK | Passer.EARLY | Passer.BOOKING | Passer.SHORT | Passer.EVICTOR | Passer.SEARCH,
@@ -139,7 +144,7 @@ def kind_of(event: Promised) -> PlanKind:
     if event.held:
         return PlanKind.CLAIM
     if not event.expires_ms:
-        return PlanKind.BACKFILL
+        return PlanKind.BACKFILL if event.nodes else PlanKind.QUOTA_START
     return PlanKind.HOLD if event.nodes else PlanKind.QUOTA_HOLD
 
 
@@ -173,7 +178,7 @@ class PlannedStart:
 
     @property
     def keeps_capacity(self) -> bool:
-        """Whether it has suppliers. A quota hold has none, and neither has an unplaced request's plan."""
+        """Whether it has suppliers. A plan for quota has none, and neither has an unplaced request's plan."""
         return bool(self.amounts)
 
     def awaits_only_quota(self, rules: Rules) -> bool:
