@@ -1287,6 +1287,7 @@ class ListQuotasResponse(_message.Message):
     WAITING_COUNTS_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
     ACCEPTS_SUMS_FIELD_NUMBER: _builtins.int
+    SUMMED_SUBTYPES_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
@@ -1313,6 +1314,12 @@ class ListQuotasResponse(_message.Message):
         listed tenants in `workflow_budgets`.
         """
 
+    @_builtins.property
+    def summed_subtypes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The subtypes that a sum includes although they are named like huge pages or extended resources
+        of Kubernetes. Any other kind with such a name is in no sum.
+        """
+
     def __init__(
         self,
         *,
@@ -1323,11 +1330,12 @@ class ListQuotasResponse(_message.Message):
         waiting_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         ancestors: _abc.Iterable[Global___QuotaUsage] | None = ...,
         accepts_sums: _builtins.bool = ...,
+        summed_subtypes: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "agents", b"agents", "agents_left_out", b"agents_left_out", "ancestors", b"ancestors", "index", b"index", "quotas", b"quotas", "stale", b"stale", "waiting_counts", b"waiting_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "agents", b"agents", "agents_left_out", b"agents_left_out", "ancestors", b"ancestors", "index", b"index", "quotas", b"quotas", "stale", b"stale", "summed_subtypes", b"summed_subtypes", "waiting_counts", b"waiting_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,6 +59,7 @@ class UtilizationResponse(_message.Message):
     CUSTOM_KINDS_FIELD_NUMBER: _builtins.int
     GPU_MODELS_FIELD_NUMBER: _builtins.int
     ACCEPTS_SUMS_FIELD_NUMBER: _builtins.int
+    SUMMED_SUBTYPES_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     active_allocations: _builtins.int
     waiting_requests: _builtins.int
@@ -85,6 +86,12 @@ class UtilizationResponse(_message.Message):
     def gpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The GPU models of nodes and pool templates."""
 
+    @_builtins.property
+    def summed_subtypes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The subtypes that a sum includes although they are named like huge pages or extended resources
+        of Kubernetes. Any other kind with such a name is in no sum.
+        """
+
     def __init__(
         self,
         *,
@@ -99,11 +106,12 @@ class UtilizationResponse(_message.Message):
         custom_kinds: _abc.Iterable[_builtins.str] | None = ...,
         gpu_models: _abc.Iterable[_builtins.str] | None = ...,
         accepts_sums: _builtins.bool = ...,
+        summed_subtypes: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "gpu_models", b"gpu_models", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sums", b"accepts_sums", "active_allocations", b"active_allocations", "at_ms", b"at_ms", "custom_kinds", b"custom_kinds", "gpu_models", b"gpu_models", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "summed_subtypes", b"summed_subtypes", "waiting_requests", b"waiting_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +14,12 @@ from raftalloc.client.model.queue import parse_weight
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
-from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
+from raftalloc.core.model.resources.sum_kinds import (
+    POD_SLOTS,
+    has_kubernetes_name,
+    is_sum_kind,
+    sum_kind_of,
+)
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
@@ -29,8 +33,6 @@ if TYPE_CHECKING:
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
 KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
-_KUBERNETES_KIND: Final = re.compile(r"cpu\.pods|memory\.hugepages-.+|cpu\..*_.+")
-"""The Kubernetes controller's kinds for pod slots, huge pages and extended resources (DOMAIN_NAME)."""
 _TABLE_TYPES: Final = (FieldType.AMOUNTS, FieldType.BUDGETS, FieldType.ADJUSTMENTS)
 _TABLES: Final = ("limits", *(spec.key for spec in FIELDS if spec.type in _TABLE_TYPES))
 ENFORCEMENTS: Final = ("strict", "soft")
@@ -176,32 +178,38 @@ def _remove_entry(quota: quotas_pb2.QuotaNode, key: str, name: str) -> None:
 
 
 def subtype_warnings(
-    quota: quotas_pb2.QuotaNode, offered: Collection[str], *, accepts_sums: bool = False
+    quota: quotas_pb2.QuotaNode,
+    offered: Collection[str],
+    *,
+    accepts_sums: bool = False,
+    summed: Collection[str] = (),
 ) -> Iterator[str]:
-    """Describe the limits that a request can avoid by naming an offered subtype of their kind."""
+    """Describe the limits that a request can avoid by naming an offered subtype of their kind.
+
+    `summed` lists the subtypes that a sum includes although they have a Kubernetes name.
+    """
     allowance = quota.allowance
     budgeted = {each.kind for each in allowance.budgets}
     limited = {*quota.limits, *allowance.agent_limits, *budgeted}
-    substitutes = _without_kubernetes_kinds(offered)
+    unlimited = [kind for kind in offered if kind not in limited and kind != POD_SLOTS]
+    unsummed = [kind for kind in unlimited if has_kubernetes_name(kind) and kind not in summed]
+    # In a Kubernetes cluster, those are no substitutes for cores or memory.
+    substitutes = [kind for kind in unlimited if not (POD_SLOTS in offered and kind in unsummed)]
     for kind in sorted(limited):
-        uncovered = [
-            each for each in substitutes if each.startswith(f"{kind}.") and each not in limited
-        ]
         total = sum_kind_of(kind)
-        sum_helps = kind not in budgeted and all(map(sum_kind_of, uncovered))
-        if not uncovered or (sum_helps and total in limited):
-            continue
-        target = f"'{total}' to cap their sum" if sum_helps and accepts_sums else "each subtype"
-        yield (
-            f"quota {quota.name}: the limit on {kind} does not cover {', '.join(uncovered)}; "
-            f"set a limit on {target}"
-        )
-
-
-def _without_kubernetes_kinds(offered: Collection[str]) -> Collection[str]:
-    if "cpu.pods" not in offered:  # Every Kubernetes node has it.
-        return offered
-    return [kind for kind in offered if not _KUBERNETES_KIND.fullmatch(kind)]
+        if is_sum_kind(kind):
+            uncovered = [each for each in unsummed if sum_kind_of(each) == kind]
+            remedy = "a sum leaves out Kubernetes resources, so set a limit on each subtype"
+        else:
+            uncovered = [each for each in substitutes if each.startswith(f"{kind}.")]
+            sum_helps = kind not in budgeted and not any(each in unsummed for each in uncovered)
+            if sum_helps and total in limited:
+                continue
+            target = f"'{total}' to cap their sum" if sum_helps and accepts_sums else "each subtype"
+            remedy = f"set a limit on {target}"
+        if uncovered:
+            names = ", ".join(uncovered)
+            yield f"quota {quota.name}: the limit on {kind} does not cover {names}; {remedy}"
 
 
 def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:

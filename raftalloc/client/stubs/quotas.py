@@ -184,7 +184,9 @@ async def check_kinds(
         warning
         for quota in definitions
         for warning in (
-            *subtype_warnings(quota, offered, accepts_sums=fleet.accepts_sums),
+            *subtype_warnings(
+                quota, offered, accepts_sums=fleet.accepts_sums, summed=fleet.summed_subtypes
+            ),
             *model_warnings(quota, fleet.gpu_models),
         )
     ]
@@ -206,6 +208,7 @@ async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[
             definition_from_usage(usage, usage.agent_type),
             subtypes,
             accepts_sums=known.accepts_sums,
+            summed=known.summed_subtypes,
         )
     ]
     if rest := warnings[_WARNINGS_MAX:]:

@@ -190,6 +190,8 @@ def _capture_sections(
         sections["workload"] = _encode_records(WorkloadSet, [event], strings)
     if state.kinds.custom_on_providers:
         sections["provider_kinds"] = _encode_now(list(state.kinds.custom_on_providers))
+    if state.kinds.from_kubernetes:
+        sections["kubernetes_kinds"] = _encode_now(list(state.kinds.from_kubernetes))
     if fleet.load_reports.by_row:
         sections["measured"] = _encode_records(
             NodeMeasured, _sorted_by_row(fleet.load_reports.by_row), strings

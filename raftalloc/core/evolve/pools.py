@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from raftalloc.core import work
-from raftalloc.core.evolve import invalidation, pool_history, reservations
+from raftalloc.core.evolve import invalidation, kubernetes_kinds, pool_history, reservations
 from raftalloc.core.model.fleet.pools import (
     NodeMoved,
     PoolDeleted,
@@ -28,6 +28,7 @@ def apply_pool_event(state: State, event: PoolEvent) -> None:
             if state.rules.adaptive_scaling:
                 pool_history.before_pool_set(state, event)
             pools.set(event)
+            kubernetes_kinds.on_offered(state, event.capacity)
             state.fleet.set_dedicated(event.name, is_dedicated=bool(event.dedicated_to))
             invalidation.on_pools_changed(state)
             reservations.check_at_risk(state)

@@ -19,7 +19,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
 from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import compile_reserved
@@ -92,9 +92,9 @@ def with_subtypes(state: State, rejection: Rejection) -> Rejection:
     if rejection.code == rejections.QUOTA_EXCEEDED and is_sum_kind(kind):
         total = kind
     elif rejection.code == rejections.UNKNOWN_KIND:
-        total = sum_kind_of(rejection.subject)
+        total = state.kinds.sum_name(rejection.subject)
     elif rejection.code == rejections.UNSATISFIABLE and (f"largest.{kind}", 0) in rejection.numbers:
-        total = sum_kind_of(kind)
+        total = state.kinds.sum_name(kind)
     else:
         return rejection
     offered = [
@@ -103,7 +103,8 @@ def with_subtypes(state: State, rejection: Rejection) -> Rejection:
     if not total or kind in offered:
         return rejection
     return replace(
-        rejection, subtypes=tuple(sorted(name for name in offered if sum_kind_of(name) == total))
+        rejection,
+        subtypes=tuple(sorted(name for name in offered if state.kinds.sum_name(name) == total)),
     )
 
 

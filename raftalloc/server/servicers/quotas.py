@@ -137,6 +137,7 @@ class QuotasServicer:
             agents=[quotas.agent_usage_to_proto(record) for record in agents],
             agents_left_out=omitted,
             accepts_sums=self._engine.state.rules.subtype_limits,
+            summed_subtypes=state.kinds.summed_despite_name(),
             waiting_counts={
                 each.name: waiting[each.name] for each in records if waiting[each.name]
             },

@@ -52,6 +52,7 @@ class UsageServicer:
         response.custom_kinds.extend(filter(is_custom_kind, state.kinds.names))
         response.gpu_models.extend(known_models(state))
         response.accepts_sums = state.rules.subtype_limits
+        response.summed_subtypes.extend(state.kinds.summed_despite_name())
         return response
 
     async def Report(

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.fastpath import sum_guard
 from raftalloc.core.model.commands import (
     HIGH,
@@ -10,8 +11,10 @@ from raftalloc.core.model.commands import (
     NO_PREEMPTION,
     CommandEnvelope,
     Origin,
+    RemoveNode,
     Resize,
     SetQueue,
+    SwitchRules,
 )
 from raftalloc.core.model.events import Ended, Granted, ReservationMade
 from raftalloc.core.model.records import GRANTED
@@ -19,7 +22,7 @@ from raftalloc.core.model.rejections import QUOTA_EXCEEDED
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.server.convert import explain
-from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
+from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tools.support.choices import SeededRandom
 
@@ -83,6 +86,43 @@ def test_kubernetes_kinds_are_in_no_sum():
     )
     assert harness.submit(allocate("a", **own)).status == GRANTED
     assert code_of(harness.submit(allocate("a", **{"cpu.x86_64": 1}))) == QUOTA_EXCEEDED
+
+
+EPYC = {"cpu.amd_epyc_9654": 60}
+FPGA = {"cpu.example_com_fpga": 2}
+FOUR_CORES = quota("a", **{"cpu.*": 4})
+
+
+@pytest.mark.parametrize("kind", [*EPYC, "cpu.x86_64_v3", "cpu.rdma_hca", "memory.hugepages-2mi"])
+@pytest.mark.parametrize("per_agent", [False, True])
+def test_sum_covers_any_subtype_of_an_ordinary_node(kind, per_agent):
+    limits = {"cpu.*": 4, "memory.*": 4}
+    limit = quota_with("a", agent_limits=vector(limits)) if per_agent else quota("a", **limits)
+    harness = Harness(node("k8s", **{"cpu.pods": 9}, **FPGA), node("n", **{kind: 64}), limit)
+    assert code_of(harness.submit(allocate("a", **{kind: 60}))) == QUOTA_EXCEEDED
+
+
+def test_raising_the_rules_counts_running_work_but_no_kubernetes_kind():
+    nodes = node("k8s", **{"cpu.pods": 9}, **FPGA), node("n", **EPYC)
+    harness = Harness(*nodes, FOUR_CORES, allocate("a", **FPGA), rules=8)
+    assert harness.submit(allocate("a", **EPYC)).status == GRANTED
+
+    harness.submit(SwitchRules(9))
+    state = harness.state
+    assert state.quotas.used[state.quotas.row("a"), state.kinds.column("cpu.*")] == 60
+
+
+def test_kind_leaves_the_sum_when_a_kubernetes_node_offers_it():
+    harness = Harness(node("n", **FPGA), quota("a", **{"cpu.*": 2}), allocate("a", **FPGA))
+    request = harness.submit(allocate("a", wait_ms=60_000, **FPGA)).subject
+
+    harness.submit(node("k8s", **{"cpu.pods": 9}, **FPGA))
+    assert harness.live_grants()[-1].request_id == request
+
+
+def test_kubernetes_kind_stays_outside_the_sum_while_its_nodes_are_gone():
+    harness = Harness(node("k8s", **{"cpu.pods": 9}, **FPGA), FOUR_CORES, RemoveNode("k8s"))
+    assert decode_state(encode_state(harness.state)).kinds.sum_name(*FPGA) == ""
 
 
 @pytest.mark.parametrize("limit", [LIMIT, AGENT_LIMIT])

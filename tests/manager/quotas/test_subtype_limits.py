@@ -66,3 +66,19 @@ def test_warning_advises_no_sum_for_a_budget_or_older_rules(amount, accepts_sums
     quota = parse_quota_node("a", {"limits": {"api_quota": amount}})
     (warning,) = subtype_warnings(quota, ["api_quota.maps"], accepts_sums=accepts_sums)
     assert "*" not in warning
+
+
+def test_sum_warns_only_of_the_subtypes_that_it_leaves_out(manager, caplog):
+    manager.set_quota("a", {"cpu.*": 4})
+    manager.register_node("big", {"cpu.amd_epyc_9654": 64})
+    assert "does not cover" not in caplog.text
+
+    manager.register_node("k8s", {"cpu.pods": 110, "cpu.example_com_fpga": 2})
+    manager.set_quota("a", {"cpu.*": 8})
+    assert caplog.text.count("the limit on cpu.* does not cover cpu.example_com_fpga;") == 2
+
+
+def test_sum_on_older_rules_warns_of_a_subtype_with_a_kubernetes_name():
+    quota = parse_quota_node("a", {"limits": {"cpu.*": 4}})
+    (warning,) = subtype_warnings(quota, ["cpu.amd_epyc_9654", "cpu.x86_64"], accepts_sums=True)
+    assert "does not cover cpu.amd_epyc_9654;" in warning

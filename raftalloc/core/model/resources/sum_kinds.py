@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Final
 
 from raftalloc.core.model.quantities import GPU, Vector, base_kind
@@ -10,8 +11,9 @@ from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.gpu_models import is_model_kind, requested_kind
 
 _SUFFIX: Final = ".*"
-_KUBERNETES_KIND: Final = re.compile(r"cpu\.pods|memory\.hugepages-.+|cpu\.(.+_.+|rdma)_.+")
-"""Pod slots, huge pages and extended resources (`example.com/fpga`, `rdma/hca`), but not `cpu.x86_64`."""
+POD_SLOTS: Final = "cpu.pods"
+"""Every Kubernetes node offers this kind, and every pod takes one. It is in no sum."""
+_KUBERNETES_NAME: Final = re.compile(r"memory\.hugepages-.+|cpu\.(.+_.+|rdma)_.+")
 
 
 def is_sum_kind(kind: str) -> bool:
@@ -24,9 +26,19 @@ def is_derived_kind(kind: str) -> bool:
     return is_model_kind(kind) or is_sum_kind(kind)
 
 
+def has_kubernetes_name(kind: str) -> bool:
+    """Return whether a kind is named like huge pages or an extended resource (`example.com/fpga`, `rdma/hca`)."""
+    return bool(_KUBERNETES_NAME.fullmatch(kind))
+
+
+def kubernetes_kinds(kinds: Collection[str]) -> list[str]:
+    """Return the huge pages and extended resources among the kinds of one node or request."""
+    return list(filter(has_kubernetes_name, kinds)) if POD_SLOTS in kinds else []
+
+
 def sum_kind_of(kind: str) -> str:
-    """Return the name of the sum that would include a kind, or "" if none can."""
-    if is_derived_kind(kind) or _KUBERNETES_KIND.fullmatch(kind):
+    """Return the sum that includes a kind unless it comes from Kubernetes, or "" if none can."""
+    if is_derived_kind(kind) or kind == POD_SLOTS:
         return ""
     return base_kind(kind) + _SUFFIX
 
@@ -40,4 +52,6 @@ def counts_against(kind: str, limited: str) -> bool:
 
 def amount_against(demand: Vector, limited: str) -> int:
     """Return the most that a demand counts against a limit."""
-    return sum(amount for kind, amount in demand if counts_against(kind, limited))
+    unsummed = kubernetes_kinds(dict(demand)) if limited.endswith(_SUFFIX) else ()
+    counted = (pair for pair in demand if pair[0] not in unsummed)
+    return sum(amount for kind, amount in counted if counts_against(kind, limited))

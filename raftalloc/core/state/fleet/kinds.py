@@ -13,7 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, kind_scope
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers, is_model_kind
-from raftalloc.core.model.resources.sum_kinds import is_sum_kind, sum_kind_of
+from raftalloc.core.model.resources.sum_kinds import (
+    counts_against,
+    has_kubernetes_name,
+    is_sum_kind,
+    sum_kind_of,
+)
 
 _COVERING_MAX = 1024
 
@@ -27,6 +32,8 @@ class Kinds:
         sums: The columns that each sum kind adds up, by column.
         sum_of: The reverse of `sums`.
         derived: The columns of the model kinds and the sum kinds.
+        from_kubernetes: The subtypes that are in no sum. Without the rule `complete_sums`, it is None and
+            their names decide.
     """
 
     __slots__ = (
@@ -34,6 +41,7 @@ class Kinds:
         "_covering",
         "custom_on_providers",
         "derived",
+        "from_kubernetes",
         "models",
         "names",
         "scopes",
@@ -46,6 +54,7 @@ class Kinds:
     ) -> None:
         self.custom_on_providers = list(custom_on_providers)
         self.names = list(names)
+        self.from_kubernetes: list[str] | None = None
         self._index()
 
     def _index(self) -> None:
@@ -57,7 +66,7 @@ class Kinds:
             if is_model_kind(name)
         }
         self.sums = {
-            column: [each for each, kind in enumerate(self.names) if sum_kind_of(kind) == name]
+            column: [each for each, kind in enumerate(self.names) if self.sum_name(kind) == name]
             for column, name in enumerate(self.names)
             if is_sum_kind(name)
         }
@@ -73,12 +82,36 @@ class Kinds:
             self.custom_on_providers = [
                 each for each in self.custom_on_providers if each != replaces
             ]
+            if self.from_kubernetes and replaces in self.from_kubernetes:
+                self.from_kubernetes.remove(replaces)
         else:
             self.names.append(kind)
         if provider:
             self.custom_on_providers.append(kind)
         self._index()
         return self._columns[kind]
+
+    def set_kubernetes_kinds(self, kinds: Iterable[str]) -> None:
+        self.from_kubernetes = sorted(kinds)
+        self._index()
+
+    def sum_name(self, kind: str) -> str:
+        """Return the sum that includes a kind, whether or not a quota names it, or "" for none."""
+        known = self.from_kubernetes
+        is_left_out = has_kubernetes_name(kind) if known is None else kind in known
+        return "" if is_left_out else sum_kind_of(kind)
+
+    def counts_against(self, kind: str, limited: str) -> bool:
+        """Return whether a requested kind may count against a limit on any sort of kind."""
+        return (
+            self.sum_name(kind) == limited
+            if is_sum_kind(limited)
+            else counts_against(kind, limited)
+        )
+
+    def summed_despite_name(self) -> list[str]:
+        """Return the subtypes that are in a sum although they are named like Kubernetes kinds."""
+        return [kind for kind in self.names if has_kubernetes_name(kind) and self.sum_name(kind)]
 
     def model_columns(self, *models: str) -> tuple[int, ...]:
         """Return the columns of the model kinds that cover any of these models of cards."""

@@ -14,13 +14,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, GPU, base_kind, unit_scale
+from raftalloc.core.model.resources import sum_kinds
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MIB: Final = 1 << 20
 GIB: Final = 1 << 30
-POD_SLOTS: Final = "cpu.pods"
+POD_SLOTS: Final = sum_kinds.POD_SLOTS
 """The kind for a node's limit on the number of pods."""
 GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
 

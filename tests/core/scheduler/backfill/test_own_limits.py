@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.core.model.commands import HIGH, LOW, ApplyQuotas, SwitchRules
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode
 from raftalloc.core.model.records import GRANTED, QUEUED, REJECTED
 from raftalloc.core.model.rules import RULES, RULES_8, RULES_9
 from raftalloc.core.state.root import RULES_VERSION

@@ -19,7 +19,6 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.periods import COST
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.resources.sum_kinds import counts_against
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
@@ -101,7 +100,7 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
         limited += dict(spec.borrowing + spec.agent_limits)
         covered = [*limited, *budgeted]
         for kind, _ in unreserved.demand:
-            if any(counts_against(kind, each) for each in covered) or COST in budgeted:
+            if any(state.kinds.counts_against(kind, each) for each in covered) or COST in budgeted:
                 return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
     return None
 
