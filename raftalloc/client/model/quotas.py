@@ -11,6 +11,7 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
+from raftalloc.core.model.default_agents import infer_agent_type
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
@@ -28,7 +29,7 @@ from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
@@ -210,6 +211,17 @@ def subtype_warnings(
         if uncovered:
             names = ", ".join(uncovered)
             yield f"quota {quota.name}: the limit on {kind} does not cover {names}; {remedy}"
+
+
+def shadowing_warnings(names: Iterable[str], configured: Collection[str]) -> Iterator[str]:
+    """Describe the quotas among `names` whose namesake agent is charged to one of `configured`."""
+    for name in names:
+        charged = infer_agent_type(name)
+        if charged != name and charged in configured:
+            yield (
+                f"quota {name}: an agent with the ID {name} is charged to {charged}, not to this quota; "
+                f"submit its requests with --type {name} (agent_type in Python)"
+            )
 
 
 def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:

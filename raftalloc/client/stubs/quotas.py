@@ -11,9 +11,11 @@ from raftalloc.client.model.quotas import (
     merge_quota_node,
     model_warnings,
     put_budgets,
+    shadowing_warnings,
     subtype_warnings,
     update_quota_node,
 )
+from raftalloc.core.model.default_agents import infer_agent_type
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -192,6 +194,36 @@ async def check_kinds(
     ]
 
 
+async def check_name_is_reachable(quotas: QuotasService, name: str) -> list[str]:
+    """Return a warning if the agent with a quota's name is charged to another quota."""
+    shorter = infer_agent_type(name)
+    try:
+        is_shadowed = shorter != name and await is_configured(quotas, shorter)
+    except RaftallocError:
+        return []
+    return list(shadowing_warnings([name], [shorter])) if is_shadowed else []
+
+
+async def check_name_shadows_none(quotas: QuotasService, name: str) -> list[str]:
+    """Return a warning for each quota whose namesake agent is charged to the quota `name`."""
+    try:
+        known = await quotas.list_quotas(quotas_pb2.ListQuotasRequest())
+    except RaftallocError:
+        return []
+    warnings = list(shadowing_warnings([each.agent_type for each in known.quotas], [name]))
+    return _abridge(warnings, f"quotas are named like agents of {name}")
+
+
+def check_names_in_file(names: Sequence[str]) -> list[str]:
+    """Return a warning for each declared quota whose namesake agent is charged to another declared one."""
+    return _abridge(list(shadowing_warnings(names, set(names))), "quotas are named like agents")
+
+
+def _abridge(warnings: list[str], others: str) -> list[str]:
+    rest = warnings[_WARNINGS_MAX:]
+    return [*warnings[:_WARNINGS_MAX], f"{len(rest)} more {others}"] if rest else warnings
+
+
 async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[str]:
     """Return a warning for each quota whose limits do not cover a subtype among `offered`."""
     subtypes = sorted(kind for kind in offered if "." in kind)
@@ -211,9 +243,7 @@ async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[
             summed=known.summed_subtypes,
         )
     ]
-    if rest := warnings[_WARNINGS_MAX:]:
-        return [*warnings[:_WARNINGS_MAX], f"{len(rest)} more limits do not cover a subtype"]
-    return warnings
+    return _abridge(warnings, "limits do not cover a subtype")
 
 
 async def is_configured(quotas: QuotasService, name: str) -> bool:

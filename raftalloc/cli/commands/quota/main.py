@@ -131,6 +131,8 @@ def set_quota(
         return _print_quota_diff(connection, quota, before)
     response = connection.call(lambda client: quotas.apply_definition(client.quotas, quota))
     _print_change(connection, response, settings)
+    if before is None or before.implicit:
+        _warn(connection.call(lambda client: quotas.check_name_shadows_none(client.quotas, name)))
     warn_about_budgets(connection, name, before, response.quota.allowance)
     rows = _diff_quota(quota, before)
     if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
@@ -187,6 +189,11 @@ def _print_change(
     connection.show(response, lambda: _print_quota(response.quota))
     definition = definition_from_usage(response.quota, response.quota.agent_type)
     _warn_about_kinds(connection, [definition])
+    _warn(
+        connection.call(
+            lambda client: quotas.check_name_is_reachable(client.quotas, definition.name)
+        )
+    )
     note_unpaced_rates(connection, definition, settings.get("limits", ()))
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         is_burst = bool(settings.get("burst_allowance") or settings.get("burst_period"))
@@ -194,7 +201,11 @@ def _print_change(
 
 
 def _warn_about_kinds(connection: Connection, definitions: Iterable[quotas_pb2.QuotaNode]) -> None:
-    for warning in connection.call(lambda client: quotas.check_kinds(client.usage, definitions)):
+    _warn(connection.call(lambda client: quotas.check_kinds(client.usage, definitions)))
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
         output.print_line(f"warning: {warning}", error=True)
 
 
@@ -306,6 +317,7 @@ def _plan_file_change(
     check_references(content, by_name)
     pin_versions(request, by_name)
     _warn_about_kinds(connection, request.nodes)
+    _warn(quotas.check_names_in_file([node.name for node in request.nodes]))
     return request, list(diff_quotas(request, by_name))
 
 

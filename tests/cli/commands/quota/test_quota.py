@@ -26,6 +26,7 @@ def _empty_cluster(fake_cluster):
 
     fake_cluster.respond("GetQuotaUsage", only_root)
     fake_cluster.respond("Utilization", usage_pb2.UtilizationResponse())
+    fake_cluster.respond("ListQuotas", quotas_pb2.ListQuotasResponse())
 
 
 def stub_quota(fake_cluster) -> quotas_pb2.QuotaUsage:
@@ -308,3 +309,17 @@ def test_set_reports_removed_limits_and_update_keeps_them(fake_cluster, raftallo
     assert "removed: limit cpu=16" in raftalloc("quota", "set", "auditor", "gpu=1").stdout
     assert raftalloc("quota", "update", "auditor", "gpu=1").exit_code == Exit.OK
     assert fake_cluster.requests("ApplyQuotas")[-1].nodes[0].limits == {"cpu": 16_000, "gpu": 1000}
+
+
+@pytest.mark.parametrize("names", [("shop", "shop_42"), ("shop_42", "shop")])
+def test_quota_whose_namesake_agent_is_charged_elsewhere_gets_a_warning(cli, names):
+    first, second = (cli(f"quota set {name}") for name in names)
+    assert "warning" not in first.stderr
+    warning = " ".join(second.stderr.split())
+    assert "ID shop_42 is charged to shop," in warning
+    assert "--type shop_42" in warning
+
+
+def test_quota_with_a_hyphen_before_its_number_gets_no_warning(cli):
+    cli("quota set shop")
+    assert "warning" not in cli("quota set shop-43").stderr
