@@ -794,6 +794,8 @@ class Shortage(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     MOST_HELD_BY_FIELD_NUMBER: _builtins.int
+    WAITING_AGENTS_COUNT_FIELD_NUMBER: _builtins.int
+    MOST_WAITING_FROM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Selects its requests in ListQueue. It changes with the set of suppliers."""
     message: _builtins.str
@@ -817,6 +819,11 @@ class Shortage(_message.Message):
     """Whether the queue has over 1,000 different requests, so that not all were examined."""
     most_held_by: _builtins.str
     """The agent type that holds the most. Empty if tenants that the caller may not see hold more."""
+    waiting_agents_count: _builtins.int
+    """For a per-agent limit, the number of agents that wait, and the one with the most requests. The
+    explanation of a request counts only the requests of its own agent.
+    """
+    most_waiting_from: _builtins.str
     @_builtins.property
     def suppliers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 100 of the providers or ready nodes that the requests may use. Empty for a quota."""
@@ -841,10 +848,12 @@ class Shortage(_message.Message):
         partial: _builtins.bool = ...,
         holders: Global___Holders | None = ...,
         most_held_by: _builtins.str = ...,
+        waiting_agents_count: _builtins.int = ...,
+        most_waiting_from: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "holders", b"holders", "id", b"id", "kind", b"kind", "longest_wait_ms", b"longest_wait_ms", "message", b"message", "most_held_by", b"most_held_by", "partial", b"partial", "quota", b"quota", "reserved", b"reserved", "rule", b"rule", "subject", b"subject", "suppliers", b"suppliers", "used", b"used", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "holders", b"holders", "id", b"id", "kind", b"kind", "longest_wait_ms", b"longest_wait_ms", "message", b"message", "most_held_by", b"most_held_by", "most_waiting_from", b"most_waiting_from", "partial", b"partial", "quota", b"quota", "reserved", b"reserved", "rule", b"rule", "subject", b"subject", "suppliers", b"suppliers", "used", b"used", "waiting_agents_count", b"waiting_agents_count", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

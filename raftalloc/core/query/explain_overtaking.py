@@ -6,13 +6,14 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.query.holders import offering_providers
-from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.order.overtaking import overtakers
 from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.root import State
 
 OVERTAKEN: Final = "OVERTAKEN"
@@ -32,7 +33,13 @@ def overtaking_blockers(
     queue = state.queue
     queued = pending.queued
     columns = state.allocations.table.columns
-    rows = _on_full_providers(state, queued, overtakers(state, pending))
+    rows = overtakers(state, pending)
+    if full := _full_providers(state, queued):
+        # The allocations on other providers did not delay it.
+        is_held = np.isin(columns["suppliers"][rows], full) & (columns["amounts"][rows] > 0)
+        rows = rows[is_held.any(axis=1)]
+    elif _exceeds_only_agent_limits(state, queued):
+        rows = agent_of(state, queued).select(state, rows)
     if until_ms:
         rows = rows[columns["granted_ms"][rows] < until_ms]
     request_ids = columns["request_id"][rows]
@@ -58,19 +65,26 @@ def overtaking_blockers(
     return tuple(blockers)
 
 
-def _on_full_providers(state: State, queued: Queued, rows: Column) -> Column:
-    """If providers block a request, keep only their allocations: the others did not delay it."""
-    demand = compile_request(state, queued)
+def _full_providers(state: State, queued: Queued) -> list[int]:
+    """Return the rows of the providers that block a request."""
+    demand = feasibility.compile_request(state, queued)
     if isinstance(demand, str):
-        return rows
+        return []
     full: list[int] = []
     for column, amount in demand.provider_parts:
         providers = offering_providers(state, demand, column)
         if (state.fleet.matrix.free[providers, column] < amount).all():
             full += providers.tolist()
-    if not full:
-        return rows
-    columns = state.allocations.table.columns
-    is_held = np.isin(columns["suppliers"][rows], full) & (columns["amounts"][rows] > 0)
-    kept: Column = rows[is_held.any(axis=1)]
-    return kept
+    return full
+
+
+def _exceeds_only_agent_limits(state: State, queued: Queued) -> bool:
+    """Return whether per-agent limits, and no other quota rule, block every option of a request."""
+    for option, demand in feasibility.known_options(state, queued):
+        members = feasibility.required_members(state, option)
+        end_ms = feasibility.end_time_ms(state, option)
+        charge = feasibility.build_charge(option, demand, members, end_ms)
+        rules = [each.rule for each in checks.find_shortfalls(state, charge)]
+        if not (rules and all(rule in checks.AGENT_RULES for rule in rules)):
+            return False
+    return True

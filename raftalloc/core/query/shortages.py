@@ -28,6 +28,7 @@ from raftalloc.core.query.holders import ScarceKind, offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.state.fleet.matrix import exact_sum
+from raftalloc.core.state.quotas.tenancy import Agent, agent_of
 from raftalloc.core.state.root import State
 
 BUCKETS_MAX: Final = 1_000
@@ -72,13 +73,14 @@ class Survey:
     """
 
     def __init__(self, state: State, view: TenantView | None, first_slot: int = -1) -> None:
-        """Survey the queue. The bucket in `first_slot` is examined however many there are."""
+        """Survey the queue. The longest bucket and that in `first_slot` are examined however many there are."""
         self._state = state
         self._view = view
         self.by_slot = count_waiters(state, state.queue.columns.fields().slot, self._visible())
         self.is_partial = len(self.by_slot) > BUCKETS_MAX
         self.shortages: dict[ScarceKind, Contention] = {}
-        slots = sorted(self._take_turns(), key=lambda slot: slot != first_slot)
+        longest = max(self.by_slot, key=lambda slot: self.by_slot[slot].requests, default=-1)
+        slots = sorted(self._take_turns(), key=lambda slot: slot not in (first_slot, longest))
         behind = []
         for slot in islice(slots, BUCKETS_MAX):
             lacking = self._find_lacking(bucket_head(state, slot))
@@ -91,6 +93,14 @@ class Survey:
     def of_request(self, queued: Queued) -> list[ScarceKind]:
         """Return the shortages of a pending or hypothetical request, and add the missing ones."""
         return self._find_lacking(queued) or self._find_contested(queued)
+
+    def by_agent(self, shortage: ScarceKind) -> dict[Agent, Waiters]:
+        """Return each agent's waiters for a per-agent limit, under which a bucket has one agent."""
+        found: dict[Agent, Waiters] = {}
+        for slot in work.counted(self.shortages[shortage].slots, 3):
+            agent = agent_of(self._state, bucket_head(self._state, slot))
+            found[agent] = found.get(agent, Waiters()).plus(self.by_slot[slot])
+        return found
 
     def _visible(self) -> Mask | slice:
         if self._view is None:

@@ -10,8 +10,9 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
 from raftalloc.core.model.rejections import NUMBER_MAX
 from raftalloc.core.query.holders import largest_agent_type
-from raftalloc.core.query.shortages import Survey, supplier_pools
+from raftalloc.core.query.shortages import Survey, Waiters, supplier_pools
 from raftalloc.core.quota import checks
+from raftalloc.core.state.quotas.tenancy import Agent, agent_of
 from raftalloc.server.servicers.holders import scan_holders
 from raftalloc.values.times import format_duration
 
@@ -34,7 +35,6 @@ _RULE_SUBJECTS: Final = {
     checks.WORKFLOW_BUDGET: "workflow budget of quota {}",
     checks.DELEGATION: "budget delegated from quota {}",
 }
-_PER_AGENT_RULES: Final = (checks.AGENT, checks.AGENT_ALLOCATIONS)
 _NAMED_BY_UNIT: Final = ("cpu", "gpu", "db_connections")
 
 
@@ -59,7 +59,8 @@ def of_request(
     pending = state.queue.requests.get(queued.request_id)
     survey = Survey(state, view, pending.slot if pending else -1)
     shortages = survey.of_request(queued)[:LINES_MAX]
-    return [_to_proto(state, survey, each, view, now_ms, queued.agent_id) for each in shortages]
+    agent = agent_of(state, queued)
+    return [_to_proto(state, survey, each, view, now_ms, agent) for each in shortages]
 
 
 def waiting_slots(state: State, view: TenantView | None, shortage_id: str) -> set[int]:
@@ -79,10 +80,22 @@ def _to_proto(
     shortage: ScarceKind,
     view: TenantView | None,
     now_ms: int,
-    requester: str = "",
+    agent: Agent | None = None,
 ) -> types_pb2.Shortage:
+    """Build the line of a shortage. Under a per-agent limit, the requesting `agent` sees only its own waiters."""
+    requester = agent.agent_id if agent else ""
     usage = survey.shortages[shortage].usage
     waiters = survey.shortages[shortage].waiters
+    by_agent = survey.by_agent(shortage) if shortage.rule in checks.AGENT_RULES else {}
+    if agent and shortage.rule in checks.AGENT_RULES:
+        waiters = by_agent.get(agent, Waiters())
+        by_agent = {agent: waiters} if waiters.requests else {}
+    # Of two agents with as many requests, name the one that has waited longer.
+    most = max(
+        by_agent,
+        key=lambda each: (by_agent[each].requests, -by_agent[each].oldest_ms),
+        default=None,
+    )
     line = types_pb2.Shortage(
         id=_identify(shortage),
         subject=_describe_subject(state, shortage),
@@ -93,11 +106,13 @@ def _to_proto(
         waiting_count=waiters.requests,
         longest_wait_ms=max(now_ms - waiters.oldest_ms, 0),
         partial=survey.is_partial,
+        waiting_agents_count=len(by_agent),
+        most_waiting_from=most.agent_id if most else "",
     )
     held_by = ""
     if shortage.rule in checks.BUDGET_RULES:  # A release would not help.
         amounts = f"too little {shortage.kind} left"
-    elif shortage.rule in _PER_AGENT_RULES:
+    elif shortage.rule in checks.AGENT_RULES:
         line.capacity = usage.capacity
         amounts = _describe_capacity(shortage, usage.capacity)
         if requester:
@@ -161,4 +176,9 @@ def _describe_waits(line: types_pb2.Shortage, view: TenantView | None) -> str:
     at_least = "at least " if line.partial else ""
     whose = " of yours" if view else ""
     longest = format_duration(max(line.longest_wait_ms // 1000, 1) * 1000)
-    return f", {at_least}{line.waiting_count:,}{whose} waiting, longest {longest}"
+    waiting = f", {at_least}{line.waiting_count:,}{whose} waiting"
+    if line.waiting_agents_count > 1:
+        agents = f"{line.waiting_agents_count:,} agents; most from {line.most_waiting_from}"
+        return f"{waiting} from {agents}; longest {longest}"
+    agent = f" from {line.most_waiting_from}" if line.most_waiting_from else ""
+    return f"{waiting}{agent}, longest {longest}"

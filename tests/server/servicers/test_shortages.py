@@ -3,9 +3,11 @@
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2
-from raftalloc.core.model.commands import Cordon
+from raftalloc.core.model.commands import HIGH, Cordon
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import shortages as survey
+from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explain_overtaking import OVERTAKEN
 from raftalloc.server.servicers import shortages
 from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, provider, reserve
@@ -61,12 +63,62 @@ def test_line_names_the_suppliers_and_only_their_holders(demand, expected):
         ({"limits": {"cpu": 1}}, f"quota org: 1 of 1 core, {HELD}"),
         ({"limits": {"gpu:a100": 1}}, f"quota org: 1 of 1 a100 GPU, {HELD}"),
         ({"allocations_max": 1}, f"quota org: 1 of 1 allocation, {HELD}"),
-        ({"agent_limits": {"cpu": 1}}, f"per-agent limit of quota org: 1 core, {WAITS}"),
+        (
+            {"agent_limits": {"cpu": 1}},
+            "per-agent limit of quota org: 1 core, 3 waiting from etl, longest 18m",
+        ),
     ],
 )
 def test_line_names_the_rule_of_a_quota(settings, expected):
     quotas = set_quota("org", **settings), set_quota("etl", parent="org")
     assert lines(*quotas, *jobs(4, cpu=1000, **A100)) == [expected]
+
+
+def customers_at_their_limit(**counts):
+    """Return a state in which each customer has submitted some jobs, of which two may run."""
+    harness = Harness(
+        node("box", cpu=90_000), set_quota("customer", agent_allocations_max=2), replicas=None
+    )
+    for name, count in counts.items():
+        harness.submit(*[allocate(name, agent_type="customer", cpu=1000, wait_ms=HOUR_MS)] * count)
+    return harness.state
+
+
+@pytest.mark.parametrize(
+    ("buckets_max", "waiting"), [(9, "5 waiting from 3"), (2, "4 waiting from 2")]
+)
+def test_line_names_the_agent_with_the_most_waiters(monkeypatch, buckets_max, waiting):
+    monkeypatch.setattr(survey, "BUCKETS_MAX", buckets_max)
+    state = customers_at_their_limit(bolt=3, dune=3, acme=5, cora=1)
+    response = queue_pb2.GetQueueResponse()
+    shortages.add_to_queue(state, response, None, state.now_ms, "")
+    (line,) = response.shortages
+    assert f"{waiting} agents; most from acme; longest 1s" in line.message
+
+
+def test_explanation_counts_only_the_waiters_of_its_agent():
+    state = customers_at_their_limit(acme=5, bolt=3, cora=1)
+    queued = state.queue.requests[min(state.queue.requests)].queued
+    (line,) = shortages.of_request(state, queued, None, state.now_ms)
+    assert (line.waiting_count, line.most_waiting_from) == (3, "acme")
+
+
+def test_only_the_agents_own_work_overtakes_at_a_per_agent_limit():
+    harness = Harness(node("box", cpu=9000), set_quota("customer", agent_limits={"cpu": 2}))
+
+    def submit(name, **fields):
+        return harness.submit(allocate(name, agent_type="customer", wait_ms=HOUR_MS, **fields))
+
+    def overtakers():
+        blockers = explain_pending(harness.state, request).blockers
+        return [each.requested for each in blockers if each.code == OVERTAKEN]
+
+    submit("acme", cpu=1000)
+    request = submit("acme", cpu=2000).subject
+    submit("bolt", cpu=1000)
+    assert overtakers() == []
+    submit("acme", cpu=1000, priority=HIGH)
+    assert overtakers() == [1]
 
 
 def test_line_names_the_holders_of_a_sum_of_subtypes():
