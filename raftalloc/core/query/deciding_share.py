@@ -7,6 +7,7 @@ from functools import cmp_to_key
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.fairshare import drf
 from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT, Shortage
 from raftalloc.core.model.events import Queued
@@ -19,7 +20,7 @@ from raftalloc.core.state.root import State
 _NAMES_MAX = 3
 
 
-def shortage_share(state: State, queued: Queued) -> ShortageShare | None:
+def shortage_share(state: State, queued: Queued, view: TenantView | None) -> ShortageShare | None:
     """Return the share of a new or pending request, or None if it ranks by its dominant share."""
     is_new = queued.request_id not in state.queue.requests
     agent_type, basis = ranking_key(state, queued, queued if is_new else None)
@@ -29,21 +30,31 @@ def shortage_share(state: State, queued: Queued) -> ShortageShare | None:
     largest = by_path[max(by_path, key=cmp_to_key(compare_share_paths))]
     levels = drf.named_levels(state, (agent_type, (largest,)))
     shares = tuple((name, to_millionths(share)) for name, share in levels)
-    return ShortageShare(_name(state, largest), shares)
+    return ShortageShare(_name(state, largest, view), shares)
 
 
-def _name(state: State, shortage: Shortage) -> str:
+def _name(state: State, shortage: Shortage, view: TenantView | None) -> str:
+    """Name the suppliers that the caller may see, or else the kind."""
     kind, places = shortage.units
+    fleet = state.fleet
     kind_name = "allocations" if kind == ALLOCATION_COUNT else state.kinds.names[kind]
     if shortage.limit_row >= 0:
-        return f"{kind_name} in {state.quotas.names[shortage.limit_row]}"
+        quota = state.quotas.names[shortage.limit_row]
+        return f"{kind_name} in {quota}" if view is None or view.knows_quota(quota) else kind_name
     if places is None:
         return kind_name
-    if kind == GPU_COLUMN:
-        cards = shortage.total // DEVICE_UNITS
-        return "1 GPU" if cards == 1 else f"{cards} GPUs"
-    if state.fleet.matrix.capacity[places, kind].sum() < shortage.total:
+    if kind != GPU_COLUMN and fleet.matrix.capacity[places, kind].sum() < shortage.total:
         return kind_name  # The total includes further providers that other requests accept.
-    rows = work.counted(np.flatnonzero(places).tolist(), 1)
-    names = sorted(state.fleet.ids[row] for row in rows)
-    return ", ".join(names) if len(names) <= _NAMES_MAX else f"{len(names)} providers"
+    rows = np.flatnonzero(places.any(axis=1) if kind == GPU_COLUMN else places).tolist()
+    visible = (
+        [row for row in work.counted(rows, 1) if view.sees_pool(fleet.pool(row))] if view else rows
+    )
+    if not visible:
+        return kind_name
+    if kind == GPU_COLUMN:
+        # The total may include further cards that other requests accept.
+        cards = int(places[visible].sum()) if view else shortage.total // DEVICE_UNITS
+        return "1 GPU" if cards == 1 else f"{cards} GPUs"
+    if len(visible) > _NAMES_MAX:
+        return f"{len(visible)} providers"
+    return ", ".join(sorted(fleet.ids[row] for row in visible))

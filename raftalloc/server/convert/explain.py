@@ -87,10 +87,10 @@ _BLOCKER_MESSAGES: Final = {
 
 
 def for_request(
-    state: State, command: Allocate, principal: str, index: int
+    state: State, command: Allocate, principal: str, index: int, view: TenantView | None = None
 ) -> allocator_pb2.ExplainResponse:
     """Explain the outcome that a request would have if submitted now."""
-    result = explain.explain(state, command, principal=principal)
+    result = explain.explain(state, command, principal=principal, view=view)
     if durations.check_request(state, command):  # No change to the fleet would admit it.
         return build_response(result, records.BlockerSets((), ()), index)
     return _respond(state, as_queued(state, command, principal), result, index)
@@ -101,9 +101,11 @@ def as_queued(state: State, command: Allocate, principal: str) -> Queued:
     return to_queued(state, durations.with_default(state, command), Origin(principal))
 
 
-def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.ExplainResponse | None:
+def for_pending(
+    state: State, request_id: int, index: int, view: TenantView | None = None
+) -> allocator_pb2.ExplainResponse | None:
     """Explain why a request is pending, or return None if it is not."""
-    result = explain.explain_pending(state, request_id)
+    result = explain.explain_pending(state, request_id, view)
     if result is None:
         return None
     return _respond(state, state.queue.requests[request_id].queued, result, index)

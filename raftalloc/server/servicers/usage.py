@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
+from raftalloc.core import work
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.query import views
 from raftalloc.core.scheduler.model_choices import known_models
@@ -17,6 +18,7 @@ from raftalloc.values.kinds import check_registered
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import usage_pb2
+    from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.rollups import RollupReads
     from raftalloc.service.fsm.clock import ClusterClock
@@ -50,7 +52,8 @@ class UsageServicer:
             views.utilization(state), self._engine.index, at_ms
         )
         response.custom_kinds.extend(filter(is_custom_kind, state.kinds.names))
-        response.gpu_models.extend(known_models(state))
+        view = call.view(state)
+        response.gpu_models.extend(_visible_models(view) if view else known_models(state))
         response.accepts_sums = state.rules.subtype_limits
         response.summed_subtypes.extend(state.kinds.summed_despite_name())
         return response
@@ -98,3 +101,15 @@ class UsageServicer:
     async def _index_at(self, time_ms: int) -> int:
         """Return the last index at or before a time, or the one before the oldest retained."""
         return max(0, await first_index_since(self._engine.history, time_ms + 1) - 1)
+
+
+def _visible_models(view: TenantView) -> list[str]:
+    """Return the `known_models` of the pools that a scoped caller may see."""
+    state = view.state
+    nodes = work.counted(enumerate(state.fleet.registered), 1)
+    offers = [(state.fleet.pool(row), node.devices) for row, node in nodes if node and node.devices]
+    offers += [(pool.name, pool.devices) for pool in state.pools.by_name.values()]
+    offers += [(machines.pool, machines.devices) for machines in state.pools.machines.values()]
+    return sorted(
+        {model for pool, models in set(offers) if view.sees_pool(pool) for model in models}
+    )

@@ -150,10 +150,11 @@ class _Simulation:
     ) -> allocator_pb2.ExplainResponse | None:
         """Explain a queued or rejected request, or return None if it was granted."""
         state = self._fork.state
+        view = self._call.view(state)
         if outcome.status == records.QUEUED:
-            return explain.for_pending(state, outcome.subject, state.index)
+            return explain.for_pending(state, outcome.subject, state.index, view)
         if outcome.status == records.REJECTED:
-            return explain.for_request(state, command, self._call.principal, state.index)
+            return explain.for_request(state, command, self._call.principal, state.index, view)
         return None
 
     def _record_events(self, step_result: StepResult) -> simulation_pb2.WhatIfOutcome:

@@ -28,10 +28,11 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.api.v1.ledger_pb2 import ReportRequest
+from raftalloc.api.v1.ledger_pb2 import Rate, ReportRequest
 from raftalloc.client.batching.columns import pack
 from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
+from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import RaftallocError
@@ -44,6 +45,8 @@ from tools.support.choices import SeededRandom
 
 SECRET = "zq9"
 MINE, THEIRS = "mine", f"{SECRET}team"
+THIRD = f"{SECRET}rival"
+CONNECTION, GPU = {"db_connections": 1_000}, {"gpu": 1_000}
 Step = simulation_pb2.WhatIfStep
 ID_FIELDS = re.compile(
     r"(^|_)(id|ids|subject|preemptor|request|behind|again_of|replacement|replaces)$"
@@ -51,6 +54,11 @@ ID_FIELDS = re.compile(
 TEXT_COLUMNS = ("node_id", "agent_id", "workflow_id")
 """In columnar replies, these are indexes into a list of strings."""
 NAMED_ID = re.compile(r"(?:allocation|request|reservation) (\d+)")
+NAMING_FIELDS = {
+    "billing_error", "gpu_models", "most_held_by", "most_waiting_from", "provider_ids", "providers",
+    "shared_with", "shortage_share_of", "stopped", "suppliers",
+}  # fmt: skip
+"""Fields that can carry a name, and that only some workloads fill."""
 SCOPED_READS = {
     f"{service.name}/{method.name}"
     for service in SERVICES.values()
@@ -111,6 +119,20 @@ class Tenant:
         elif self.held:
             await self.release(self.held.pop(0))
 
+    async def queue_for(self, resources, count, wait_ms=HOUR_MS, **fields):
+        """Submit requests that may wait. They are of equal rank, so that shares decide their order."""
+        message = allocator_pb2.AllocateRequest(
+            agent_id=f"{self.name}-agent",
+            agent_type=self.name,
+            resources=resources,
+            wait_ms=wait_ms,
+            **fields,
+        )
+        for _ in range(count):
+            reply = await self.call("Allocator/Allocate", message)
+            self.ids |= {each.id for each in reply.granted.allocations}
+            self.ids |= {reply.queued.request_id} - {0}
+
     async def release(self, held):
         message = allocator_pb2.ReleaseRequest(
             allocation_id=held.id, fencing_token=held.fencing_token, agent_id=f"{self.name}-agent"
@@ -120,6 +142,15 @@ class Tenant:
 
 def to_dict(message):
     return MessageToDict(message, preserving_proto_field_name=True)
+
+
+def filled_fields(value):
+    """Yield the names of the fields that a reply sets, at any depth."""
+    if isinstance(value, dict):
+        yield from value
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from filled_fields(item)
 
 
 def find_ids(value, field=""):
@@ -164,6 +195,77 @@ async def set_up(harness, min_run_ms):
     return [Tenant(await harness.transport(f"{name}-user"), name) for name in (MINE, THEIRS)]
 
 
+async def compete_for_suppliers(harness, me, them):
+    """Make both tenants wait for providers and GPUs, of which some are dedicated and some shared."""
+    admin = harness.admin
+    await harness.add_quota(THIRD, "org")
+    pools = {f"{SECRET}own": THEIRS, f"{SECRET}third": THIRD, "my-pool": MINE}
+    for name, quota in pools.items():
+        spec = pools_pb2.PoolSpec(name=name, dedicated_to=[quota])
+        await admin.pools.set_pool(pools_pb2.SetPoolRequest(spec=spec))
+    for pool in ("", *pools):
+        common = {"attributes": {"pool": pool} if pool else {}, "static": True}
+        for suffix, supply in (
+            ("db", {"capacity": CONNECTION, "provider": True}),
+            ("gpus", {"devices": [f"{pool}-card"], "capacity": {"memory": 1_024}}),
+        ):
+            node_id = f"{pool or 'shared'}-{suffix}"
+            await admin.fleet.register_node(
+                fleet_pb2.RegisterNodeRequest(node_id=node_id, **supply, **common)
+            )
+    for tenant in (them, me):
+        for resources in (CONNECTION, GPU):
+            await tenant.queue_for(resources, 3)
+            await tenant.queue_for(resources, 1, wait_ms=0)
+        await tenant.queue_for({"db_connections": 9_000}, 1)
+        await tenant.queue_for(CONNECTION, 1, terms=types_pb2.Terms(providers=["nowhere"]))
+        await tenant.queue_for(GPU, 1, gpu_models=["nonesuch"])
+    limit = parse_quota_node("org", {"agent_limits": {"memory": "1Mi"}})
+    await admin.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[limit]))
+    for tenant, count in ((them, 4), (me, 2)):
+        await tenant.queue_for({"memory": 1}, count)
+
+
+async def share_reservations_and_limits(harness, me, them):
+    """Make both tenants share a reservation, reach their rate limits and report provider errors."""
+    await harness.add_node("spare", pool="both")
+    rates = [
+        Rate(kind=kind, micros_per_hour=1_000_000) for kind in ("cpu", "gpu", "db_connections")
+    ]
+    prices = analytics_pb2.PriceList(rates=rates)
+    await harness.admin.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+    for tenant in (them, me):
+        name = tenant.name
+        booking = reservations_pb2.ReserveRequest(
+            name=f"{name}-window",
+            agent_type=name,
+            workflow_id=f"{name}-flow",
+            resources={"cpu": 1_000},
+            pool="both",
+            duration_ms=HOUR_MS,
+            earliest=True,
+            shared_with=[MINE, THEIRS],
+        )
+        await harness.admin.reservations.reserve(booking)
+        for agent, requests in (("agent", 5), ("agent", 5), ("other", 1)):
+            caller = throttle_pb2.ThrottleCaller(
+                name="api", agent_id=f"{name}-{agent}", agent_type=name, model=f"{name}-model"
+            )
+            cost = throttle_pb2.Cost(requests=requests)
+            await tenant.call(
+                "Throttle/Acquire", throttle_pb2.AcquireRequest(caller=caller, cost=cost)
+            )
+        error = throttle_pb2.Feedback(billing_error=f"{name}-unpaid", scope="SCOPE_CALLER")
+        report = throttle_pb2.DrawRequest(
+            caller=caller, holder=f"{name}-limiter", sequence=1, feedback=error
+        )
+        await tenant.call("Throttle/Draw", report)
+    # The work of both tenants on this node is now in a pool that is dedicated to one.
+    await harness.admin.pools.move_nodes(
+        pools_pb2.MoveNodesRequest(node_ids=["shared-gpus"], pool="my-pool", running="RUNNING_KEEP")
+    )
+
+
 async def read_everything(me, them, past):
     mine = request(f"{MINE}-sub", 8_000, priority=types_pb2.PRIORITY_CRITICAL, wait_ms=HOUR_MS)
     caller = throttle_pb2.ThrottleCaller(name="api", agent_id="a", agent_type=MINE)
@@ -174,6 +276,8 @@ async def read_everything(me, them, past):
             ("Allocator/List", allocator_pb2.ListRequest(node_id="n1", **at)),
             ("Allocator/Explain", allocator_pb2.ExplainRequest(request=mine, **at)),
             ("Fleet/ListNodes", fleet_pb2.ListNodesRequest(**at)),
+            ("Fleet/ListNodes", fleet_pb2.ListNodesRequest(in_columns=True, **at)),
+            ("Pools/GetPool", pools_pb2.GetPoolRequest(name="my-pool", **at)),
             ("Pools/ListPools", pools_pb2.ListPoolsRequest(**at)),
             ("Pools/GetPool", pools_pb2.GetPoolRequest(name="both", **at)),
             ("Queue/GetQueue", queue_pb2.GetQueueRequest(with_backlog=True, **at)),
@@ -197,6 +301,10 @@ async def read_everything(me, them, past):
             ),
         ):
             assert await me.call(method, message) is not None, me.replies[-1]
+    for resources in (CONNECTION, GPU):
+        new = allocator_pb2.AllocateRequest(agent_id="a", agent_type=MINE, resources=resources)
+        await me.call("Allocator/Explain", allocator_pb2.ExplainRequest(request=new))
+        await me.call("Simulation/WhatIf", simulation_pb2.WhatIfRequest(steps=[Step(allocate=new)]))
     await read_history(me)
     for subject_id in them.ids:
         found = await me.call(
@@ -303,6 +411,8 @@ def test_no_reply_reveals_the_other_tenant(seed):
         assert me.replies[-1][2]["index"] == them.replies[-1][2]["index"]
         for mine, theirs in pairs:
             await asyncio.gather(me.act(*mine), them.act(*theirs))
+        await compete_for_suppliers(harness, me, them)
+        await share_reservations_and_limits(harness, me, them)
         past = (await harness.admin.usage.utilization()).index
         await harness.add_quota("later")
         await read_everything(me, them, past)
@@ -311,6 +421,7 @@ def test_no_reply_reveals_the_other_tenant(seed):
             await me.release(held)
         assert me.methods >= SCOPED_READS
         assert any(f"{MINE}-agent" in str(reply) for reply in me.replies)
+        assert {name for *_, reply in me.replies for name in filled_fields(reply)} >= NAMING_FIELDS
         for method, queried_id, reply in me.replies:
             assert SECRET not in str(reply), (method, reply)
             assert not (set(find_ids(reply)) - {queried_id}) & them.ids, (method, reply)
@@ -362,6 +473,20 @@ async def collect_holders(allocator, quota):
     )
     (at_end,) = (await allocator.get(allocator_pb2.GetRequest(id=request_id))).allocation.holders
     return [*found, at_end]
+
+
+def test_share_names_and_counts_only_the_visible_suppliers():
+    async def scenario(harness):
+        me, them = await set_up(harness, 0)
+        await compete_for_suppliers(harness, me, them)
+        subjects = []
+        for reader in (me, Tenant(harness.replica.transport, MINE)):
+            listed = await reader.call("Queue/ListQueue", queue_pb2.ListQueueRequest())
+            subjects.append({row.shortage_share_of for row in listed.rows})
+        assert subjects[0] >= {"my-pool-db, shared-db", "2 GPUs"}
+        assert subjects[1] >= {f"my-pool-db, shared-db, {SECRET}own-db", "3 GPUs"}
+
+    run(scenario)
 
 
 def test_check_finds_the_names_and_ids_that_an_administrator_sees():
