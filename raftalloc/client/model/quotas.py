@@ -11,7 +11,6 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.core.model.default_agents import infer_agent_type
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
@@ -22,6 +21,7 @@ from raftalloc.core.model.resources.sum_kinds import (
     sum_kind_of,
 )
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.agent_ids import infer_agent_type
 from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
 from raftalloc.values.quantities import parse_limits

@@ -15,8 +15,8 @@ from raftalloc.client.model.quotas import (
     subtype_warnings,
     update_quota_node,
 )
-from raftalloc.core.model.default_agents import infer_agent_type
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.values.agent_ids import infer_agent_type
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -18,7 +18,6 @@ from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.decide.reservations.templates import to_command
 from raftalloc.core.model import commands
-from raftalloc.core.model.default_agents import infer_agent_type
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.scheduling.reservation_templates import (
@@ -34,6 +33,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
 from raftalloc.server.convert.requests import DEFAULT_QUOTA
 from raftalloc.service import cron
+from raftalloc.values.agent_ids import infer_agent_type
 from raftalloc.values.reservation_options import NODES_MAX, check_combination
 from raftalloc.values.zones import parse_zone
 

@@ -14,6 +14,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.reservations import parse_reserve
+from raftalloc.values.agent_ids import infer_agent_type
 
 Constraint = types_pb2.Constraint
 
@@ -97,7 +98,7 @@ def test_every_request_field_reaches_the_command():
     ],
 )
 def test_agent_type_is_the_id_without_its_number(agent_id, agent_type):
-    assert requests.infer_agent_type(agent_id) == agent_type
+    assert infer_agent_type(agent_id) == agent_type
 
 
 IN = Constraint.OPERATOR_IN
