@@ -96,21 +96,25 @@ WITHOUT_LOG = {
     ("lenient_matching", 5),
     ("lenient_matching", 6),
     ("lenient_matching", 7),
+    ("lenient_matching", 8),
     # The leader applies this rule to a bill before it writes the log.
     ("costed_calls", 4),
     ("costed_calls", 5),
     ("costed_calls", 6),
     ("costed_calls", 7),
+    ("costed_calls", 8),
     # Only a log that fills the session table shows this rule.
     ("session_eviction", 4),
     ("session_eviction", 5),
     ("session_eviction", 6),
     ("session_eviction", 7),
+    ("session_eviction", 8),
     # No recorded log shows this rule. Directed tests cover it under versions 3 and 4.
     ("searches_first", 4),
     ("searches_first", 5),
     ("searches_first", 6),
     ("searches_first", 7),
+    ("searches_first", 8),
     # Version 3 has logs for these, but none of version 4 depends on them.
     ("short_settle", 4),
     ("booked_agent_limits", 4),
@@ -143,6 +147,24 @@ WITHOUT_LOG = {
     ("generated_agent_ids", 7),
     ("nested_sole_users", 7),
     ("nominal_above_default", 7),
+    # No log of version 8 depends on these.
+    ("distant_starts", 8),
+    ("short_settle", 8),
+    ("bursts_beside_reservations", 8),
+    ("short_work_in_holds", 8),
+    ("later_occurrences", 8),
+    ("node_id_matching", 8),
+    ("node_owners", 8),
+    ("pending_tenants", 8),
+    ("screened_buckets", 8),
+    ("model_rates", 8),
+    ("generated_agent_ids", 8),
+    ("rivals_as_granted", 8),
+    ("nested_sole_users", 8),
+    ("nominal_above_default", 8),
+    ("total_order", 8),
+    # Only the server reads this rule. `required_rules` rejects a sum under older versions.
+    ("subtype_limits", 8),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [

@@ -49,12 +49,16 @@ class HarnessLogs:
         with patch.object(Harness, "__init__", autospec=True, side_effect=Harness.__init__) as init:
             result = yield
         harnesses = [call.args[0] for call in init.call_args_list]
-        logs = [
-            encode(harness.entries)
-            for harness in harnesses
-            if harness.state.rules_version == RULES_VERSION
-            and len(harness.history) <= TEST_LOG_ENTRIES_MAX
-        ]
+        logs = []
+        for harness in harnesses:
+            if harness.state.rules_version != RULES_VERSION:
+                continue
+            if len(harness.history) > TEST_LOG_ENTRIES_MAX:
+                continue
+            try:
+                logs.append(encode(harness.entries))
+            except TypeError:  # No replica could receive these commands.
+                print(f"skipped {item.nodeid}: a command has a field of the wrong type")
         short_logs = [log for log in logs if size(log) <= TEST_LOG_BYTES_MAX]
         subject = item.path.parent.name if item.path.parent.name != "tests" else "scenarios"
         self.by_subject[subject] += sorted(short_logs, key=size)[-LOGS_PER_TEST:]

@@ -24,7 +24,8 @@ def spend_all(setting):
     harness = Harness(throttle.SetRateLimit("maps", "", limit), budget, replicas=None)
     for minute, requests in ((16, 2), (36, 3)):
         harness.advance_and_submit(minute * MINUTE_MS, call(f"at{minute}", requests))
-        harness.submit(throttle.SettlePermit("maps", f"at{minute}", (("requests", requests),)))
+        used = (("requests", requests),)
+        harness.submit(throttle.SettlePermit("maps", f"at{minute}", measured=True, used=used))
     return harness
 
 
