@@ -10,7 +10,7 @@ from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.batching.writes import CRITICAL_IN_FLIGHT_MAX, WriteBatcher
 from raftalloc.client.rpc.receipts import Receipt
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import SHED_ATTEMPT_S_MIN, Caller, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.status import from_row_failure
 from raftalloc.client.rpc.streams import StreamRetry
@@ -53,7 +53,7 @@ class Cluster:
         self.loop.run(self.caller.write("m", request, pb.AllocateResponse, timeout=timeout))
 
 
-def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
+def test_the_retry_delay_is_honoured_with_jitter_while_an_attempt_has_time():
     cluster = Cluster(lambda *_: SHED)
     with pytest.raises(Overloaded) as caught:
         cluster.write()
@@ -61,7 +61,7 @@ def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
     factors = [gap / min(0.4 * 2**number, 2) for number, gap in enumerate(gaps[:3])]
     assert 1 <= min(factors) < max(factors) <= 2
     assert min(gaps) >= 0.4
-    assert 9.6 <= cluster.elapsed <= 10
+    assert 9.6 <= cluster.elapsed + SHED_ATTEMPT_S_MIN <= 10
     assert caught.value.retry_after == 0.4
 
 

@@ -11,7 +11,8 @@ applied, only a response for the same idempotency can settle the outcome. A writ
 
 The first round of endpoints has no delay. Later attempts use exponential backoff with jitter, from
 `BACKOFF_S` to `BACKOFF_S_MAX`, or more in a long outage. After a refusal by an overloaded replica they
-wait for its retry delay, and a call without the time for that fails at once.
+wait for its retry delay. A call fails at once unless it has time for that and for the next attempt's response,
+because an attempt that times out leaves the outcome unknown.
 
 A call rides out any outage shorter than its timeout. It fails early if the replicas report that
 they have already been without a leader for longer than that.
@@ -85,6 +86,10 @@ OUTAGE_BACKOFF_FRACTION: Final = 0.5
 """The backoff can grow to this fraction of the outage so far, and of the time that the call has left."""
 OUTAGE_BACKOFF_S_MAX: Final = 2.0
 OVERLOAD_BACKOFF_S_MAX: Final = 2.0
+SHED_TIME_FACTOR: Final = 1.25
+"""Under overload, an attempt needs this multiple of the time after which the last one was shed."""
+SHED_ATTEMPT_S_MIN: Final = 1.0
+"""It needs this long even after a prompt refusal, or a quarter of the call's timeout if that is less."""
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
 OUTAGE_CONFIRM_S: Final = 1.0
@@ -115,7 +120,9 @@ class _RetryState:
     """The only replica to try, if set."""
     delay: float = 0
     """How long the cluster may hold back the first attempt of a background call."""
+    retries_shed: bool = True
     attempts: int = 0
+    sent_at: float = 0
     sheds: int = 0
     """Attempts refused before they were proposed. Only those carry a retry delay."""
     maybe_applied: bool = False
@@ -130,8 +137,9 @@ class _RetryState:
 class _Shed(Exception):
     """Every attempt of a write was shed, so it can be retried with new sequence numbers."""
 
-    def __init__(self, error: Overloaded) -> None:
+    def __init__(self, error: Overloaded, retry_by: float) -> None:
         self.error = error
+        self.retry_by = retry_by
 
 
 class Caller:
@@ -158,11 +166,18 @@ class Caller:
         """Total failed attempts, retried or not."""
         self.shed_at = float("-inf")
         """The event-loop time at which an attempt was last shed."""
+        self._shed_after_s = 0.0
+        """How long that attempt had taken."""
 
     @property
     def timeout(self) -> float:
         """The default call timeout, in seconds."""
         return self._timeout
+
+    @property
+    def attempt_timeout(self) -> float:
+        """The timeout of one attempt, in seconds."""
+        return self._attempt_timeout
 
     @property
     def router(self) -> Router:
@@ -204,13 +219,16 @@ class Caller:
         delay: float = 0,
         receipts: Sequence[Receipt | None] = (),
         metadata: Sequence[tuple[str, str]] = (),
+        retries_shed: bool = True,
     ) -> Response:
         """Send a write that is applied at most once, keeping any caller-supplied idempotency.
 
         The cluster may hold it back for `delay` seconds, to handle it together with other calls.
         `receipts` has an entry for each row without an idempotency of its own.
+        Without `retries_shed`, a write that was shed and not applied raises `Overloaded` at once.
         """
         state = self._new_retry_state(method, timeout, is_write=True)
+        state.retries_shed = retries_shed
         state.delay = delay
         while True:
             outgoing = type(request)()
@@ -228,7 +246,7 @@ class Caller:
             except _Shed as shed:
                 # Numbers held while waiting would force other calls to open more sessions.
                 self.sessions.release(*sequence_ranges)
-                await self.wait_to_retry(shed.error, state.attempts - 1, state.deadline)
+                await self.wait_to_retry(shed.error, state.attempts - 1, shed.retry_by)
                 if loop_time() >= state.deadline:
                     raise self._exhausted_error(state) from None
                 continue
@@ -481,6 +499,11 @@ class Caller:
         else:
             await self.backoff(count, deadline)
 
+    def overload_attempt_s(self, timeout: float) -> float:
+        """Return the time that an attempt needs to get a response under overload, in a call with `timeout`."""
+        needed_s = max(SHED_TIME_FACTOR * self._shed_after_s, min(SHED_ATTEMPT_S_MIN, timeout / 4))
+        return min(needed_s, self._attempt_timeout, timeout / 2)
+
     def record_failure(self, address: str, error: RaftallocError) -> None:
         """Count a failed attempt and update routing.
 
@@ -515,6 +538,7 @@ class Caller:
             seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
             options = ((DELAY, str(0 if state.attempts else state.delay)),) if state.delay else ()
             state.attempts += 1
+            state.sent_at = loop_time()
             state.awaits_response = True
             try:
                 if state.address:
@@ -572,12 +596,15 @@ class Caller:
         if _confirm_outage(state, error) and state.attempts >= round_size:
             raise self._exhausted_error(state, "the cluster has no quorum; ") from error
         if isinstance(error, Overloaded):
-            if loop_time() + error.retry_after >= state.deadline:
+            self._shed_after_s = loop_time() - state.sent_at
+            retry_by = state.deadline - self.overload_attempt_s(state.timeout)
+            is_retried = state.retries_shed or state.maybe_applied
+            if not is_retried or loop_time() + error.retry_after >= retry_by:
                 raise self._exhausted_error(state) from error
             state.sheds += bool(error.retry_after)
             if state.is_write and state.sheds == state.attempts:
-                raise _Shed(error)
-            await self.wait_to_retry(error, state.attempts - 1, state.deadline)
+                raise _Shed(error, retry_by)
+            await self.wait_to_retry(error, state.attempts - 1, retry_by)
         elif state.attempts >= round_size:
             count = state.attempts - round_size
             if state.delay:  # During an outage, every agent has such a call.

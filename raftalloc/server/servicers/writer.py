@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
@@ -58,6 +58,10 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import Proposer
     from raftalloc.service.steps import Steps
+
+
+PROPOSE_SHARE: Final = 0.9
+"""The part of its timeout after which unproposed work is shed. A timeout would leave its outcome unknown."""
 
 
 class Writer:
@@ -208,7 +212,10 @@ class Writer:
         else:
             self._check_space(envelopes)
             result = await self._proposer.submit(
-                envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
+                envelopes,
+                stream=str(call.metadata.get(STREAM, "")),
+                delay=call.delay_seconds,
+                shed_at=_shed_time(call),
             )
         self._set_trailers(call, result)
         if len(envelopes) > URGENT_COMMANDS_MAX:
@@ -236,6 +243,7 @@ class Writer:
                 call.waker,
                 stream=stream,
                 delay=call.delay_seconds,
+                shed_at=_shed_time(call),
                 is_blocked=call.is_blocked,
                 peer=call.peer,
             )
@@ -323,6 +331,12 @@ class Writer:
                 add_rejection_details(self._engine.state, envelope, outcome.rejection)
             )
         return outcome
+
+
+def _shed_time(call: Call) -> float | None:
+    if call.timeout_seconds is None:
+        return None
+    return call.started_at + PROPOSE_SHARE * call.timeout_seconds
 
 
 def _without_acknowledgements(envelopes: Sequence[CommandEnvelope]) -> Sequence[CommandEnvelope]:

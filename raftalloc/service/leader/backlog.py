@@ -1,7 +1,7 @@
 """Decide which waiting commands the leader sheds, and which it proposes first.
 
-Shedding depends on the number of waiting commands and not on their delay, so a slow disk or a
-stalled process alone never fails a call. A call is admitted or shed as a whole.
+Shedding depends on the number of waiting commands, so a slow disk or a stalled process alone sheds only
+the calls that are about to time out. A call is admitted or shed as a whole.
 
 The leader fills each log entry from the highest rank down. Every fourth entry takes the oldest calls instead,
 so admitted work cannot starve. Up to 256 CRITICAL and essential commands can join an entry that is otherwise
@@ -117,6 +117,7 @@ class Proposal:
         is_urgent: Whether bulk work pauses for the call.
         is_blocked: For deferred new work, returns whether it still cannot start.
         entry_ended: Exists once the commands are in an entry, and is set when that is applied or fails.
+        shed_timer: The slot and callback that shed the call shortly before its deadline.
     """
 
     commands: Sequence[CommandEnvelope]
@@ -130,6 +131,7 @@ class Proposal:
     is_urgent: bool = False
     is_blocked: Callable[[], bool] | None = None
     entry_ended: asyncio.Event | None = None
+    shed_timer: tuple[float, Callable[[], None]] | None = None
 
 
 class Backlog:

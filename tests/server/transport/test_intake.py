@@ -16,10 +16,12 @@ from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected, Unauthenticated
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.rpc import Call
+from raftalloc.server.servicers import writer
 from raftalloc.server.servicers.throttle import TOKEN_REQUESTS_MAX
 from raftalloc.server.transport import admission, intake
 from raftalloc.service.fsm.command_cost import CommandCost
 from raftalloc.service.fsm.gate import Gate
+from raftalloc.service.leader.proposer import Proposer
 from tests.server.auth.support import HOUR_MS, request, run
 from tests.server.support.calls import PACKAGE, allocate_request, register
 from tools.support.waiting import until
@@ -169,6 +171,30 @@ def test_waiting_calls_are_shed_or_expire_without_effect(monkeypatch):
         assert isinstance(await allocate(harness, timeout=0.01), Overloaded)
         assert isinstance(await release, TimeoutError)
         assert live_count(harness) == 1
+
+    run(scenario)
+
+
+def test_unproposed_call_is_shed_before_its_deadline_unless_it_was_applied_earlier(monkeypatch):
+    propose = Proposer._propose
+    is_in_flight, may_commit = asyncio.Event(), asyncio.Event()
+
+    async def hold(proposer, data):
+        is_in_flight.set()
+        await may_commit.wait()
+        return await propose(proposer, data)
+
+    async def scenario(harness):
+        await harness.add_node("box")
+        await allocate(harness, idempotency={"key": "applied"})
+        monkeypatch.setattr(Proposer, "_propose", hold)
+        proposed = allocate(harness)
+        await is_in_flight.wait()
+        monkeypatch.setattr(writer, "PROPOSE_SHARE", 0.01 / FOREVER)
+        assert isinstance(await allocate(harness), Overloaded)
+        assert (await allocate(harness, idempotency={"key": "applied"})).replayed
+        may_commit.set()
+        assert (await proposed).HasField("granted")
 
     run(scenario)
 

@@ -186,3 +186,28 @@ def test_batches_that_wait_to_be_parsed_count_against_later_ones(run):
         await finish(replica, [])
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("command", "stream", "is_shed"),
+    [(cpu_request(), "", True), (cpu_request(), "stream", False), (Tick(), "", False)],
+)
+def test_only_unproposed_new_work_outside_a_stream_is_shed_for_its_delay(
+    run, command, stream, is_shed
+):
+    async def submit(replica, command, stream=""):
+        call = replica.proposer.submit([CommandEnvelope(command)], stream=stream, shed_at=0.1)
+        task = asyncio.create_task(call)
+        await run_ready_tasks()
+        return task
+
+    async def scenario():
+        replica = await stalled()
+        in_flight = await submit(replica, cpu_request())
+        waiting = await submit(replica, command, stream)
+        await replica.clock.advance(0.11)
+        await finish(replica, [in_flight, asyncio.wait([waiting])])
+        assert isinstance(waiting.exception(), Overloaded) == is_shed
+        assert len(replica.applied) == (3 if is_shed else 4)
+
+    run(scenario())

@@ -40,6 +40,7 @@ class WaitDeadline:
         self._now = now
         self._caller = client._caller
         self._ends_at = self._now() + wait_ms / 1000
+        self._timeout_s = min(wait_ms / 1000, self._caller.timeout)
         self._first_contact = client._first_contact
 
     @classmethod
@@ -103,7 +104,8 @@ class WaitDeadline:
     def _choose_pause(self, error: RaftallocError, rounds: int) -> float | None:
         """Return the seconds until the next round, or None to give up."""
         required_s = error.retry_after if isinstance(error, Overloaded) else 0.0
-        spare_s = self.remaining_s - required_s - ROUND_S_MIN
+        round_s = self._caller.overload_attempt_s(self._timeout_s) if required_s else 0.0
+        spare_s = self.remaining_s - required_s - max(round_s, ROUND_S_MIN)
         if spare_s <= 0 or not self._caller.outages.expects_recovery():
             return None
         longest_s = CONGESTED_PAUSE_S_MAX if self._caller.outages.is_congested else PAUSE_S_MAX
