@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eraftalloc/api/v1/options.proto\x12\x10raftalloc.api.v1\x1a google/protobuf/descriptor.proto\"\xe8\x07\n\x0cMethodPolicy\x12\x33\n\x05route\x18\x01 \x01(\x0e\x32$.raftalloc.api.v1.MethodPolicy.Route\x12=\n\npermission\x18\x02 \x01(\x0e\x32).raftalloc.api.v1.MethodPolicy.Permission\x12\x33\n\x05\x61udit\x18\x03 \x01(\x0e\x32$.raftalloc.api.v1.MethodPolicy.Audit\x12\x18\n\x10\x61lways_available\x18\x04 \x01(\x08\x12\x18\n\x10high_concurrency\x18\x05 \x01(\x08\x12\x0e\n\x06scoped\x18\x06 \x01(\x08\x12\x14\n\x0clong_running\x18\x07 \x01(\x08\x12\x11\n\tlong_poll\x18\x08 \x01(\x08\"Q\n\x05Route\x12\x15\n\x11ROUTE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROUTE_LEADER\x10\x01\x12\x0e\n\nROUTE_READ\x10\x02\x12\x0f\n\x0bROUTE_LOCAL\x10\x03\"\xdd\x03\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x1c\n\x18PERMISSION_AUTHENTICATED\x10\x01\x12\x17\n\x13PERMISSION_ANY_ROLE\x10\x02\x12\x13\n\x0fPERMISSION_VIEW\x10\x03\x12\x17\n\x13PERMISSION_ALLOCATE\x10\x04\x12\x16\n\x12PERMISSION_RESERVE\x10\x05\x12\x1e\n\x1aPERMISSION_NON_PREEMPTIBLE\x10\x06\x12\x18\n\x14PERMISSION_TERMINATE\x10\x07\x12\x1d\n\x19PERMISSION_REGISTER_NODES\x10\x08\x12\x1b\n\x17PERMISSION_MANAGE_NODES\x10\t\x12\x1b\n\x17PERMISSION_MANAGE_POOLS\x10\n\x12\x1c\n\x18PERMISSION_MANAGE_QUOTAS\x10\x0b\x12\x1b\n\x17PERMISSION_MANAGE_QUEUE\x10\x0c\x12\x1d\n\x19PERMISSION_MANAGE_CLUSTER\x10\r\x12\x15\n\x11PERMISSION_BACKUP\x10\x0e\x12\x14\n\x10PERMISSION_AUDIT\x10\x0f\x12\x1c\n\x18PERMISSION_MANAGE_ACCESS\x10\x10\"\x8e\x01\n\x05\x41udit\x12\x15\n\x11\x41UDIT_UNSPECIFIED\x10\x00\x12\x0e\n\nAUDIT_READ\x10\x01\x12\x0f\n\x0b\x41UDIT_WRITE\x10\x02\x12\x0f\n\x0b\x41UDIT_ADMIN\x10\x03\x12\x13\n\x0f\x41UDIT_HEARTBEAT\x10\x04\x12\x14\n\x10\x41UDIT_DISCLOSURE\x10\x05\x12\x11\n\rAUDIT_CLUSTER\x10\x06:P\n\x06policy\x12\x1e.google.protobuf.MethodOptions\x18\xd1\x86\x03 \x01(\x0b\x32\x1e.raftalloc.api.v1.MethodPolicyB\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eraftalloc/api/v1/options.proto\x12\x10raftalloc.api.v1\x1a google/protobuf/descriptor.proto\"\xfd\x07\n\x0cMethodPolicy\x12\x33\n\x05route\x18\x01 \x01(\x0e\x32$.raftalloc.api.v1.MethodPolicy.Route\x12=\n\npermission\x18\x02 \x01(\x0e\x32).raftalloc.api.v1.MethodPolicy.Permission\x12\x33\n\x05\x61udit\x18\x03 \x01(\x0e\x32$.raftalloc.api.v1.MethodPolicy.Audit\x12\x18\n\x10\x61lways_available\x18\x04 \x01(\x08\x12\x18\n\x10high_concurrency\x18\x05 \x01(\x08\x12\x0e\n\x06scoped\x18\x06 \x01(\x08\x12\x14\n\x0clong_running\x18\x07 \x01(\x08\x12\x11\n\tlong_poll\x18\x08 \x01(\x08\x12\x13\n\x0bmultiplexed\x18\t \x01(\x08\"Q\n\x05Route\x12\x15\n\x11ROUTE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROUTE_LEADER\x10\x01\x12\x0e\n\nROUTE_READ\x10\x02\x12\x0f\n\x0bROUTE_LOCAL\x10\x03\"\xdd\x03\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x1c\n\x18PERMISSION_AUTHENTICATED\x10\x01\x12\x17\n\x13PERMISSION_ANY_ROLE\x10\x02\x12\x13\n\x0fPERMISSION_VIEW\x10\x03\x12\x17\n\x13PERMISSION_ALLOCATE\x10\x04\x12\x16\n\x12PERMISSION_RESERVE\x10\x05\x12\x1e\n\x1aPERMISSION_NON_PREEMPTIBLE\x10\x06\x12\x18\n\x14PERMISSION_TERMINATE\x10\x07\x12\x1d\n\x19PERMISSION_REGISTER_NODES\x10\x08\x12\x1b\n\x17PERMISSION_MANAGE_NODES\x10\t\x12\x1b\n\x17PERMISSION_MANAGE_POOLS\x10\n\x12\x1c\n\x18PERMISSION_MANAGE_QUOTAS\x10\x0b\x12\x1b\n\x17PERMISSION_MANAGE_QUEUE\x10\x0c\x12\x1d\n\x19PERMISSION_MANAGE_CLUSTER\x10\r\x12\x15\n\x11PERMISSION_BACKUP\x10\x0e\x12\x14\n\x10PERMISSION_AUDIT\x10\x0f\x12\x1c\n\x18PERMISSION_MANAGE_ACCESS\x10\x10\"\x8e\x01\n\x05\x41udit\x12\x15\n\x11\x41UDIT_UNSPECIFIED\x10\x00\x12\x0e\n\nAUDIT_READ\x10\x01\x12\x0f\n\x0b\x41UDIT_WRITE\x10\x02\x12\x0f\n\x0b\x41UDIT_ADMIN\x10\x03\x12\x13\n\x0f\x41UDIT_HEARTBEAT\x10\x04\x12\x14\n\x10\x41UDIT_DISCLOSURE\x10\x05\x12\x11\n\rAUDIT_CLUSTER\x10\x06:P\n\x06policy\x12\x1e.google.protobuf.MethodOptions\x18\xd1\x86\x03 \x01(\x0b\x32\x1e.raftalloc.api.v1.MethodPolicyB\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\034raftalloc/api/v1;raftallocv1'
   _globals['_METHODPOLICY']._serialized_start=87
-  _globals['_METHODPOLICY']._serialized_end=1087
-  _globals['_METHODPOLICY_ROUTE']._serialized_start=381
-  _globals['_METHODPOLICY_ROUTE']._serialized_end=462
-  _globals['_METHODPOLICY_PERMISSION']._serialized_start=465
-  _globals['_METHODPOLICY_PERMISSION']._serialized_end=942
-  _globals['_METHODPOLICY_AUDIT']._serialized_start=945
-  _globals['_METHODPOLICY_AUDIT']._serialized_end=1087
+  _globals['_METHODPOLICY']._serialized_end=1108
+  _globals['_METHODPOLICY_ROUTE']._serialized_start=402
+  _globals['_METHODPOLICY_ROUTE']._serialized_end=483
+  _globals['_METHODPOLICY_PERMISSION']._serialized_start=486
+  _globals['_METHODPOLICY_PERMISSION']._serialized_end=963
+  _globals['_METHODPOLICY_AUDIT']._serialized_start=966
+  _globals['_METHODPOLICY_AUDIT']._serialized_end=1108
 # @@protoc_insertion_point(module_scope)

@@ -196,6 +196,7 @@ class MethodPolicy(_message.Message):
     SCOPED_FIELD_NUMBER: _builtins.int
     LONG_RUNNING_FIELD_NUMBER: _builtins.int
     LONG_POLL_FIELD_NUMBER: _builtins.int
+    MULTIPLEXED_FIELD_NUMBER: _builtins.int
     route: Global___MethodPolicy.Route.ValueType
     """Required. The replica that serves the call."""
     permission: Global___MethodPolicy.Permission.ValueType
@@ -220,6 +221,10 @@ class MethodPolicy(_message.Message):
     """Whether the call waits for a change, for up to an hour. It counts against `limits.watchers`
     instead of `limits.concurrent_calls`, and ends with UNAVAILABLE when the leader changes.
     """
+    multiplexed: _builtins.bool
+    """Whether clients call the method so often that they should use `Calls.Multiplex`. This is implied
+    for writes, heartbeats, long polls and `high_concurrency`. The stream serves any unary method.
+    """
     def __init__(
         self,
         *,
@@ -231,10 +236,11 @@ class MethodPolicy(_message.Message):
         scoped: _builtins.bool = ...,
         long_running: _builtins.bool = ...,
         long_poll: _builtins.bool = ...,
+        multiplexed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "long_poll", b"long_poll", "long_running", b"long_running", "permission", b"permission", "route", b"route", "scoped", b"scoped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "long_poll", b"long_poll", "long_running", b"long_running", "multiplexed", b"multiplexed", "permission", b"permission", "route", b"route", "scoped", b"scoped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 @dataclass(slots=True)
@@ -35,16 +39,10 @@ class AgentStats:
     throttled: int = 0
     by_agent_type: Counter[str] = field(default_factory=Counter)
 
-    def latencies_ms(self) -> list[float]:
-        """Return the sorted latencies of all completed calls."""
-        return sorted((received - sent) * 1000 for sent, received in self.calls)
-
-    def latencies_outside_ms(self, start: float, end: float) -> list[float]:
-        """Return the sorted latencies of the calls that were not in flight during an interval."""
+    def latencies_ms(self, select: Callable[[float, float], bool]) -> list[float]:
+        """Return the sorted latencies of the completed calls for which `select(sent, received)` holds."""
         return sorted(
-            (received - sent) * 1000
-            for sent, received in self.calls
-            if received < start or sent > end
+            (received - sent) * 1000 for sent, received in self.calls if select(sent, received)
         )
 
     def time_to_first_response(self, since: float) -> float | None:

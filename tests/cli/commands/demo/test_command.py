@@ -41,6 +41,8 @@ SUMMARY = RunSummary(
     new_leader="n2",
     remaining=0,
     cpu_utilization=0.5,
+    latency_seconds=5.0,
+    latency_grants=600,
 )
 NO_VIOLATIONS = CheckResults(
     lost=[],
@@ -59,7 +61,7 @@ def report(
     stats: AgentStats | None = None,
     acknowledged: int = 100,
 ) -> Report:
-    stats = stats or AgentStats(granted=100, calls=[(11.0, 11.01), (15.2, 15.6)])
+    stats = stats or AgentStats(granted=700, calls=[(6.0, 6.03), (11.0, 11.01), (15.2, 15.6)])
     return build_report(SUMMARY, stats, acknowledged, digests, checks, events=500)
 
 
@@ -78,6 +80,16 @@ def test_clean_run_passes_and_has_every_figure():
 def test_steady_latency_leaves_out_the_failover():
     assert report().p99_ms == 400
     assert report().steady_p99_ms == 10
+
+
+def test_each_phase_has_its_own_rate_and_latency(monkeypatch, raftalloc):
+    stub_run(monkeypatch, report())
+    result = raftalloc("demo", "--json")
+    phase = {"seconds": 5, "allocations_per_s": 120, "p50_ms": 30, "p99_ms": 30}
+    assert json.loads(result.stdout)["latency_phase"] == phase
+    first, second = result.stderr.split("Phase 2")
+    assert "30.0 / 30.0 ms" in first
+    assert "10.0 / 400.0 ms" in second
 
 
 FAILURES = {

@@ -8,6 +8,7 @@ from raftalloc.api.v1.events_pb2 import Event
 from raftalloc.cli.commands.demo import oracle
 from raftalloc.cli.commands.demo.log import Log, ParsedEvent, parse_event
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.commands.demo.runner import _run_checks
 
 
 def registered(
@@ -91,6 +92,12 @@ def test_grant_missing_from_one_replica_is_lost():
     assert [(fault.replica, fault.message) for fault in faults] == [
         ("r2", "grant 2 with token 2 (job-2)")
     ]
+
+
+def test_run_checks_each_log_that_differs_from_the_first():
+    logs = {"r1": CLEAN, "r2": CLEAN, "r3": log(*(event for event in CLEAN if event.index != 5))}
+    checks = _run_checks(acknowledge((1, 1), (2, 2)), logs)
+    assert [fault.replica for fault in checks.lost] == ["r3"]
 
 
 def test_grant_that_is_logged_with_another_token_is_lost():
