@@ -87,6 +87,7 @@ class RateLimitMixin(ManagerBase):
         adaptive: PolicySettings = True,
         concurrency: int | None = None,
         own_account: bool = False,
+        each_agent: bool = False,
     ) -> RateLimit:
         """Create a rate limit, or replace all of its settings. Replacing does not refill it.
 
@@ -112,8 +113,11 @@ class RateLimitMixin(ManagerBase):
             adaptive: False to keep the full rate after a 429, or a dict with any of `min_percent`,
                 `decrease_percent`, `increase_percent` and the duration `interval`.
             concurrency: The most requests in flight at once. It needs no rate.
-            own_account: Whether `quota` has its own account with the provider, so that its errors
-                and those of other callers do not affect each other.
+            own_account: Whether `quota` or `agent_id` has its own account with the provider, so that its errors
+                and those of other callers do not affect each other. With `each_agent`, every agent has its own.
+            each_agent: Gives every agent under `quota`, or without one every agent, these rates for itself.
+                A limit for an `agent_id`, or for each agent of a nearer quota, replaces it. The limits
+                on the quota and the provider still cap the total.
 
         Returns:
             The limit, with defaults filled in.
@@ -136,6 +140,7 @@ class RateLimitMixin(ManagerBase):
             adaptive=adaptive,
             concurrency=concurrency,
             own_account=own_account,
+            each_agent=each_agent,
         )
         response = await self.client.throttle.set_limit(request)
         self._connect().refresh_limiters(name)
@@ -146,18 +151,20 @@ class RateLimitMixin(ManagerBase):
             return RateLimit.of(response.status)
         known = self._known_limits.setdefault(name, set())
         is_first = not known  # Further limits shut no one else out.
-        known.add((quota, agent_id))
+        known.add((quota, agent_id, each_agent))
         if is_first:
             await self._warn_if_teams_are_refused(name)
         return RateLimit.of(response.status)
 
-    async def get_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> RateLimit:
+    async def get_rate_limit(
+        self, name: str, *, quota: str = "", agent_id: str = "", each_agent: bool = False
+    ) -> RateLimit:
         """Get a limit and its current levels. The arguments are those it was set with.
 
         Raises:
             Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
         """
-        request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent_id))
+        request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent_id, each_agent))
         return RateLimit.of((await self.client.throttle.get_limit(request)).status)
 
     async def list_rate_limits(self, name: str = "") -> list[RateLimit]:
@@ -165,17 +172,21 @@ class RateLimitMixin(ManagerBase):
         request = throttle_pb2.ListLimitsRequest(name=check_name(name, field="name", optional=True))
         return list(map(RateLimit.of, (await self.client.throttle.list_limits(request)).limits))
 
-    async def delete_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> None:
+    async def delete_rate_limit(
+        self, name: str, *, quota: str = "", agent_id: str = "", each_agent: bool = False
+    ) -> None:
         """Delete one limit. Waiting calls that are left without any limit raise `Rejected`.
 
         Raises:
             Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
         """
-        request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent_id))
+        request = throttle_pb2.DeleteLimitRequest(
+            **check_limit_key(name, quota, agent_id, each_agent)
+        )
         await self.client.throttle.delete_limit(request)
         self._connect().refresh_limiters(name)
         known = self._known_limits.get(name, set())
-        known.discard((quota, agent_id))
+        known.discard((quota, agent_id, each_agent))
         if not known or covers_everyone(throttle_pb2.RateLimit(quota=quota, agent_id=agent_id)):
             await self._warn_if_teams_are_refused(name)
 
@@ -184,7 +195,9 @@ class RateLimitMixin(ManagerBase):
 
         with suppress(RaftallocError):  # The change itself has succeeded.
             limits = await read_limits(self.client, name)
-            self._known_limits[name] = {(each.quota, each.agent_id) for each in limits}
+            self._known_limits[name] = {
+                (each.quota, each.agent_id, each.each_agent) for each in limits
+            }
             for warning in await check_coverage(self.client, name, limits):
                 _log.warning("%s", warning)
 

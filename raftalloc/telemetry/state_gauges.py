@@ -348,7 +348,7 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         ("provider", "scope", "dimension", "period"),
         {
             "raftalloc_rate_limit_per_second": (
-                "A configured rate. The scope is `provider`, `quota:NAME` or `agent:ID`."
+                "A configured rate. The scope is `provider`, `quota:NAME`, `each_agent:QUOTA` or `agent:ID`."
             ),
             "raftalloc_rate_limit_available_ratio": (
                 "Fraction of a rate limit's burst that is neither charged nor held, from 0 to 1."

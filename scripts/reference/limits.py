@@ -88,6 +88,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Adjustment rules": adjustments.RULES_MAX,
         "Adjustment rules per quota": adjustments.RULES_PER_QUOTA_MAX,
         "Rate limits": throttle.LIMITS_MAX,
+        "Agents with buckets of their own, per provider": throttle.AGENT_BUCKETS_MAX,
         "Resource prices": costs.PRICES_MAX,
         "Token prices": costs.TOKEN_PRICES_MAX,
     },

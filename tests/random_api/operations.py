@@ -443,7 +443,8 @@ async def set_queue(world, rng):
 
 @operation(emits="RateLimitSet")
 async def set_rate_limit(world, rng):
-    scope = rng.choice([{}, {}, {"quota": rng.choice(TEAMS)}, {"agent_id": agent(rng)}])
+    quota = {"quota": rng.choice(TEAMS)}
+    scope = rng.choice([{}, {}, quota, {"agent_id": agent(rng)}, {**quota, "each_agent": True}])
     await world.manager.set_rate_limit(
         "api_quota", requests=rng.choice(["5/s", "900/min"]), tokens="9000/min", **scope
     )
@@ -451,7 +452,9 @@ async def set_rate_limit(world, rng):
 
 @operation(1)
 async def delete_rate_limit(world, rng):
-    await world.manager.delete_rate_limit("api_quota", quota=rng.choice(["", *TEAMS]))
+    await world.manager.delete_rate_limit(
+        "api_quota", quota=rng.choice(["", *TEAMS]), each_agent=rng.choice([False, False, True])
+    )
 
 
 @operation(4, emits="RateDrawn")

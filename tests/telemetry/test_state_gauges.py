@@ -162,6 +162,17 @@ def test_rate_limits_report_each_configured_bucket(scrape):
     assert found["rate_limit_available_ratio"]["requests", "1s", "llm", "agent:crawler"] == 1
 
 
+def test_limit_for_each_agent_is_one_series_with_the_lowest_level(scrape):
+    async def prepare(manager):
+        await manager.set_rate_limit("crm", requests="2/day", each_agent=True)
+        for agent_id in ("acme", "acme", "bolt"):
+            async with manager.rate_limiter("crm", agent_id=agent_id).acquire():
+                pass
+
+    found = scrape(prepare)["rate_limit_available_ratio"]
+    assert found == {("requests", "1d", "crm", "each_agent:root"): 0}
+
+
 def test_reservations_report_amounts_and_the_first_start_at_risk(scrape):
     async def prepare(manager):
         await manager.reserve_resources("standing", resources={"cpu": 2}, standing=True)

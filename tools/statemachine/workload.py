@@ -54,6 +54,7 @@ CUSTOM_KINDS = ("slot", "licence")
 TYPES, QUOTAS = ("a", "b", "c"), ("a", "b", "c", "team")
 WORKFLOWS, PRINCIPALS = ("w", "x"), ("ann", "bob")
 SCOPES = ("", "", "quota:team", "agent:a_1")
+EACH_AGENT_SCOPES = ("each_agent:root", "each_agent:team", "each_agent:a")
 UNCONFIGURED_TYPES = ("job1", "job2", "job3")
 TENANTS = ("team", "a", "b")
 ESSENTIAL_COMMANDS = (c.Allocate, c.RegisterNode, c.Uncordon, c.SwitchRules)
@@ -772,13 +773,23 @@ class Workload:
                     throttle.Rate(throttle.SLOTS, 5, 1_000, 5), throttle.Rate("tokens", 9, 1_000, 9)
                 ),
             )
-        if scope := self.pick(*SCOPES):
+        if scope := self.limit_scope():
+            if scope in EACH_AGENT_SCOPES:
+                own_account, nested = self.pick(True, False), self.pick(True, False)
+                spec = throttle.LimitSpec(rates, own_account=own_account, nested=nested)
+                return throttle.SetRateLimit(PROVIDER, scope, spec)
             own_account = scope.startswith(throttle.QUOTA_PREFIX) and self.uses_new_limiter()
             return throttle.SetRateLimit(
                 PROVIDER, scope, throttle.LimitSpec(rates, own_account=own_account)
             )
         spec = throttle.LimitSpec(rates, breaker=throttle.BreakerPolicy(minimum_calls=2))
         return throttle.SetRateLimit(PROVIDER, scope, spec)
+
+    def limit_scope(self) -> str:
+        has_each_agent = self.state.rules.each_agent_limits and self.uses(
+            "limits for each agent", 0.6
+        )
+        return self.pick(*SCOPES, *(EACH_AGENT_SCOPES if has_each_agent else ()))
 
     def uses_new_limiter(self) -> bool:
         return self.state.rules.contained_errors and self.pick(True, False)
@@ -963,7 +974,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     pools.AbandonOrder: (2, lambda w: pools.AbandonOrder(w.ordered_node_id())),
     pools.ConfirmRemoval: (3, lambda w: pools.ConfirmRemoval(w.ordered_node_id())),
     throttle.SetRateLimit: (3, Workload.set_rate_limit),
-    throttle.DeleteRateLimit: (2, lambda w: throttle.DeleteRateLimit(PROVIDER, w.pick(*SCOPES))),
+    throttle.DeleteRateLimit: (2, lambda w: throttle.DeleteRateLimit(PROVIDER, w.limit_scope())),
     throttle.ResumeProvider: (2, lambda _: throttle.ResumeProvider(PROVIDER)),
     throttle.DropClaims: (1, lambda w: throttle.DropClaims(PROVIDER, (w.caller().agent_id,))),
     throttle.DrawRate: (8, Workload.draw_rate),

@@ -172,7 +172,7 @@ Global___AdaptivePolicy: _TypeAlias = AdaptivePolicy  # noqa: Y015
 
 @_typing.final
 class RateLimit(_message.Message):
-    """The configuration of a limit, identified by `name`, `quota` and `agent_id`."""
+    """The configuration of a limit, identified by `name`, `quota`, `agent_id` and `each_agent`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -186,6 +186,7 @@ class RateLimit(_message.Message):
     FALLBACK_CLIENTS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     OWN_ACCOUNT_FIELD_NUMBER: _builtins.int
+    EACH_AGENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Required. The provider, such as `openai`."""
     quota: _builtins.str
@@ -206,7 +207,14 @@ class RateLimit(_message.Message):
     """
     own_account: _builtins.bool
     """Whether the quota has its own account with the provider, so that its errors and those of other
-    callers do not affect each other. Needs `quota` and rules version 3.
+    callers do not affect each other. Needs `quota` and rules version 3. From rules version 9, it
+    can also say this of `agent_id`, or with `each_agent` of every agent.
+    """
+    each_agent: _builtins.bool
+    """If set, every agent in the subtree of `quota`, which defaults to `root`, has buckets of its own
+    with these settings. Only the nearest such limit above an agent applies, but one that a scoped
+    caller has set applies beside the next. A limit with the agent's `agent_id` replaces them all.
+    The limits without this field still cap the total. Needs rules version 9.
     """
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___BucketRate]:
@@ -235,10 +243,11 @@ class RateLimit(_message.Message):
         fallback_clients: _builtins.int = ...,
         concurrency: _builtins.int = ...,
         own_account: _builtins.bool = ...,
+        each_agent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive", b"adaptive", "breaker", b"breaker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "name", b"name", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "each_agent", b"each_agent", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "name", b"name", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -388,7 +397,9 @@ class RateLimitStatus(_message.Message):
 
     @_builtins.property
     def buckets(self) -> _containers.RepeatedCompositeFieldContainer[Global___BucketStatus]:
-        """One entry for each of `limit.rates`."""
+        """One entry for each of `limit.rates`. With `limit.each_agent`, they are those of the agent that has
+        the least left or, in an explanation, of the caller.
+        """
 
     @_builtins.property
     def provider(self) -> Global___ProviderStatus: ...
@@ -599,9 +610,9 @@ class Throttled(_message.Message):
     message: _builtins.str
     """A one-sentence explanation."""
     scope: _builtins.str
-    """The limiting scope: empty for the provider, `unreserved`, `quota:NAME`, `agent:ID`,
-    `allocation:ID` or `model:NAME`. A stop of some calls lists their quota, agent and model, as in
-    `quota:NAME, model:NAME`.
+    """The limiting scope: empty for the provider, `unreserved`, `quota:NAME`, `each_agent:QUOTA`,
+    `agent:ID`, `allocation:ID` or `model:NAME`. A stop of some calls lists their quota, agent and
+    model, as in `quota:NAME, model:NAME`.
     """
     dimension: _builtins.str
     """The limiting dimension, if a bucket is the cause."""
@@ -690,6 +701,7 @@ class GetLimitRequest(_message.Message):
     AGENT_ID_FIELD_NUMBER: _builtins.int
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    EACH_AGENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Required. The provider."""
     quota: _builtins.str
@@ -700,6 +712,8 @@ class GetLimitRequest(_message.Message):
     """If set, reads the historical state at this log index from the receiving replica."""
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
+    each_agent: _builtins.bool
+    """If set, selects the limit on each agent of `quota`."""
     def __init__(
         self,
         *,
@@ -708,10 +722,11 @@ class GetLimitRequest(_message.Message):
         agent_id: _builtins.str = ...,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
+        each_agent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "name", b"name", "quota", b"quota"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "each_agent", b"each_agent", "name", b"name", "quota", b"quota"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -809,12 +824,15 @@ class DeleteLimitRequest(_message.Message):
     QUOTA_FIELD_NUMBER: _builtins.int
     AGENT_ID_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    EACH_AGENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Required. The provider."""
     quota: _builtins.str
     """If set, selects the limit on this quota."""
     agent_id: _builtins.str
     """If set, selects the limit on this agent."""
+    each_agent: _builtins.bool
+    """If set, selects the limit on each agent of `quota`."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -826,10 +844,11 @@ class DeleteLimitRequest(_message.Message):
         quota: _builtins.str = ...,
         agent_id: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        each_agent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "idempotency", b"idempotency", "name", b"name", "quota", b"quota"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "each_agent", b"each_agent", "idempotency", b"idempotency", "name", b"name", "quota", b"quota"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

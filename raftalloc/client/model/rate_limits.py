@@ -112,7 +112,7 @@ class RateLimit:
         name: The provider.
         quota: The quota that the limit is restricted to, if any.
         agent_id: The agent that the limit is restricted to, if any.
-        buckets: One entry per rate.
+        buckets: One entry per rate. With `each_agent`, they are those of the agent that has the least left.
         fallback_percent: The percentage of each rate that is set aside for outages.
         fallback_clients: The number of shares of the fallback rate.
         breaker: The circuit breaker's settings, with durations in seconds, or False if disabled.
@@ -124,9 +124,10 @@ class RateLimit:
         billing_error: The error that blocks the provider, if any.
         concurrency: The most requests in flight at once, or None.
         in_flight: The number of those slots that are taken.
-        own_account: Whether the quota's errors are kept apart from those of other callers.
+        own_account: Whether the quota's or agent's errors are kept apart from those of other callers.
         stopped: The first 100 stops of single quotas, agents and models, including lowered rates.
         stopped_count: The number of such stops.
+        each_agent: Whether every agent under `quota` has these rates for itself.
     """
 
     name: str
@@ -147,6 +148,7 @@ class RateLimit:
     own_account: bool = False
     stopped: tuple[StoppedCalls, ...] = ()
     stopped_count: int = 0
+    each_agent: bool = False
 
     @classmethod
     def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
@@ -172,6 +174,7 @@ class RateLimit:
             own_account=limit.own_account,
             stopped=tuple(map(StoppedCalls.of, message.stopped)),
             stopped_count=message.stopped_count,
+            each_agent=limit.each_agent,
         )
 
 
@@ -186,7 +189,7 @@ def pattern_warnings(limit: throttle_pb2.RateLimit) -> list[str]:
         return []
     return [
         f"rate limit {limit.name} applies only to the agent named exactly {limit.agent_id!r}, because "
-        "an agent ID is not a pattern; set a limit for each agent, or a shared one for their quota"
+        "an agent ID is not a pattern; limit every agent of a quota with --each-agent (each_agent=True)"
     ]
 
 
@@ -206,6 +209,7 @@ def build_set_rate_limit_request(
     adaptive: PolicySettings = True,
     concurrency: int | None = None,
     own_account: bool = False,
+    each_agent: bool = False,
 ) -> throttle_pb2.SetLimitRequest:
     """Convert the arguments of `ResourceManager.set_rate_limit`, or raise `InvalidRequest`."""
     given = zip(DIMENSIONS, (requests, tokens, input_tokens, output_tokens), strict=True)
@@ -221,7 +225,7 @@ def build_set_rate_limit_request(
     breaker_fields = _parse_policy(breaker, BREAKER_FIELDS, "breaker")
     adaptive_fields = _parse_policy(adaptive, ADAPTIVE_FIELDS, "adaptive")
     limit = throttle_pb2.RateLimit(
-        **check_limit_key(name, quota, agent_id),
+        **check_limit_key(name, quota, agent_id, each_agent),
         rates=[rate for each in rates.values() for rate in each],
         breaker=throttle_pb2.BreakerPolicy(**breaker_fields) if breaker_fields else None,
         adaptive=throttle_pb2.AdaptivePolicy(**adaptive_fields) if adaptive_fields else None,
@@ -233,12 +237,17 @@ def build_set_rate_limit_request(
     return throttle_pb2.SetLimitRequest(limit=limit)
 
 
-def check_limit_key(name: str, quota: str, agent_id: str) -> dict[str, Any]:
+def check_limit_key(
+    name: str, quota: str, agent_id: str, each_agent: bool = False
+) -> dict[str, Any]:
     """Return the message fields that identify a limit, or raise `InvalidRequest`."""
+    if not isinstance(each_agent, bool):
+        raise InvalidRequest("each_agent", "is not a boolean", "use true or false")
     return {
         "name": check_name(name, field="name"),
         "quota": check_name(quota, field="quota", optional=True),
         "agent_id": check_name(agent_id, field="agent_id", optional=True),
+        "each_agent": each_agent,
     }
 
 

@@ -25,7 +25,7 @@ import contextlib
 import logging
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
@@ -700,5 +700,12 @@ def _confirm_outage(state: _RetryState, error: RaftallocError) -> bool:
 
 def _unknown_field_name(error: InvalidRequest, request: Message) -> str:
     """Return the name of a field that an older server knows only by its number, or an empty string."""
-    names = {f"field {field.number}": field.name for field in request.DESCRIPTOR.fields}
-    return names.get(error.field, "")
+    *parents, unknown = error.field.split(".")
+    descriptor: Any = request.DESCRIPTOR
+    for name in parents:
+        parent = descriptor.fields_by_name.get(name)
+        if parent is None or parent.message_type is None:
+            return ""
+        descriptor = parent.message_type
+    names = {f"field {field.number}": field.name for field in descriptor.fields}
+    return str(names.get(unknown, ""))

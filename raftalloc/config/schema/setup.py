@@ -119,12 +119,18 @@ class RateLimit(Table):
     fallback_clients: Count = 0
 
 
-class ProviderRateLimit(RateLimit):
+class SharedRateLimit(RateLimit):
+    """The rate limit on a group's total, and the one that each of its agents has for itself."""
+
+    each_agent: RateLimit = Field(default_factory=RateLimit)
+
+
+class ProviderRateLimit(SharedRateLimit):
     """The rate limit of an API, and those of single quotas and agents under it."""
 
     breaker: Policy = True
     adaptive: Policy = True
-    quotas: ByName[RateLimit] = Field(default={})
+    quotas: ByName[SharedRateLimit] = Field(default={})
     agents: ByName[RateLimit] = Field(default={})
 
 

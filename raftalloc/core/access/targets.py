@@ -128,11 +128,10 @@ def _management_targets(state: State, command: Command) -> Iterator[Target]:
             yield from (Target("deleted", name, is_settings=True) for name, _ in command.deleted)
         case throttle.SetRateLimit() if command.spec.own_account:
             yield Target("own_account")  # It exempts the quota from the provider's pauses.
-        case throttle.SetRateLimit() | throttle.DeleteRateLimit() if command.scope.startswith(
-            throttle.QUOTA_PREFIX
+        case throttle.SetRateLimit() | throttle.DeleteRateLimit() if throttle.quota_of(
+            command.scope
         ):
-            name = command.scope.removeprefix(throttle.QUOTA_PREFIX)
-            yield Target("quota", name, is_settings=True)
+            yield Target("quota", throttle.quota_of(command.scope), is_settings=True)
         case commands.RegisterNode():
             yield Target("attributes.pool", pool=dict(command.attributes).get(POOL_ATTRIBUTE, ""))
             if state.fleet.row(command.node_id) >= 0:

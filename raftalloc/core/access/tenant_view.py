@@ -79,8 +79,8 @@ class TenantView:
 
     def sees_limit(self, scope: str) -> bool:
         """Return whether a rate limit is visible. An agent's limit belongs to no tenant."""
-        if scope.startswith(throttle.QUOTA_PREFIX):
-            return self.knows_quota(scope.removeprefix(throttle.QUOTA_PREFIX))
+        if quota := throttle.quota_of(scope):
+            return self.knows_quota(quota)
         if scope.startswith(throttle.ALLOCATION_PREFIX):
             return self.sees_id(int(scope.removeprefix(throttle.ALLOCATION_PREFIX)))
         return self.scope.is_cluster_wide or not scope.startswith(throttle.AGENT_PREFIX)

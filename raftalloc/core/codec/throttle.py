@@ -75,6 +75,7 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
             provider.tallies[Circuit(*key)] = Tally(CallCounts(*counts), witnesses, healthy_ms)
         for limit in map(_unpack_limit, limits):
             provider.limits[limit.scope] = limit
+            provider.index_account(limit)
             throttle.limit_count += limit.is_configured
         for count, *columns in groups:
             for record in _HOLDERS.unpack(columns, strings, count):

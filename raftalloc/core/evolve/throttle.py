@@ -10,6 +10,7 @@ from raftalloc.core.evolve.team_shares import update_teams
 from raftalloc.core.model.throttling import throttle_events as events
 from raftalloc.core.model.throttling.throttle import (
     AGENT_PREFIX,
+    EACH_AGENT_PREFIX,
     HOLD_MS,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
@@ -17,12 +18,13 @@ from raftalloc.core.model.throttling.throttle import (
     WHOLE_PROVIDER,
     LimitSpec,
     add_costs,
+    is_caller_scope,
     subtract_costs,
 )
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
-from raftalloc.core.throttle import fallback, pace
+from raftalloc.core.throttle import fallback, pace, tallies
 from raftalloc.core.throttle.buckets import (
     current_limit,
     lower_levels,
@@ -46,10 +48,8 @@ def apply_throttle_event(state: State, event: events.ThrottleEvent) -> None:
             _configure(state, provider, event.scope, event.spec)
         case events.RateLimitDeleted():
             _configure(state, provider, event.scope, NO_LIMIT_SPEC)
-        case events.RateLimitSwept(next_ms=0):
-            del provider.limits[event.scope]
         case events.RateLimitSwept():
-            _schedule_sweep(state, provider, event.scope, event.next_ms)
+            _apply_swept(state, provider, event)
         case events.ClaimDropped():
             _drop_earmark(state, provider, event.holder)
         case events.CircuitRemoved():
@@ -81,11 +81,26 @@ def _schedule_sweep(state: State, provider: Provider, scope: str, at_ms: int) ->
     state.throttle.schedule(at_ms, RateTimerType.SWEEP, join_subject(provider.name, scope))
 
 
+def _apply_swept(state: State, provider: Provider, event: events.RateLimitSwept) -> None:
+    if event.next_ms:
+        _schedule_sweep(state, provider, event.scope, event.next_ms)
+    else:
+        del provider.limits[event.scope]
+    if is_caller_scope(event.scope):
+        # Only later calls would remove the other records of the agents that have gone.
+        tallies.drop_stale(provider, state.now_ms)
+        pace.drop_stale(provider, state.now_ms)
+        state.meters.drop_brief(state.now_ms)
+        provider.release_memory()
+
+
 def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) -> None:
     limit = _load(state, provider, scope)
     state.throttle.limit_count += bool(spec.rates) - bool(limit.spec.rates)
     _store(state, provider, reconfigure(provider, limit, spec)._replace(sweep_ms=0))
-    copies = provider.copies().get(scope, []) if scope.startswith(AGENT_PREFIX) else []
+    provider.index_account(provider.limits[scope])
+    is_copied = scope.startswith((AGENT_PREFIX, EACH_AGENT_PREFIX))
+    copies = provider.copies().get(scope, []) if is_copied else []
     for each in work.counted(copies, 20):
         _store(state, provider, reconfigure(provider, _load(state, provider, each), spec))
 
@@ -122,7 +137,10 @@ def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) 
     record = provider.pop_holder(event.holder)
     update_teams(state, provider, record, None, is_request=False)
     state.throttle.budget_queues.update(record, None)
-    state.meters.on_holder_gone((event.name, event.holder), state.now_ms)
+    # A limiter that was cut off while it held or awaited tokens may return, and repeat a report.
+    has_finished = not (record.held or record.running or record.reason)
+    is_brief = has_finished and any(map(is_caller_scope, record.scopes))
+    state.meters.on_holder_gone((event.name, event.holder), state.now_ms, is_brief=is_brief)
     for scope in record.scopes if record.held or record.running else ():
         limit = _load(state, provider, scope)
         limit = settle_hold(limit, record, None, event.charged)

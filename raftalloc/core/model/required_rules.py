@@ -27,7 +27,16 @@ from raftalloc.core.model.quotas.periods import is_billed_kind
 from raftalloc.core.model.resources.custom_kinds import is_cache_subtype, is_custom_kind
 from raftalloc.core.model.resources.gpu_models import is_model_kind
 from raftalloc.core.model.resources.sum_kinds import is_sum_kind
-from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4, RULES_5, RULES_6, RULES_8
+from raftalloc.core.model.rules import (
+    RULES_1,
+    RULES_2,
+    RULES_3,
+    RULES_4,
+    RULES_5,
+    RULES_6,
+    RULES_8,
+    RULES_9,
+)
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.constraints import needs_rules_2
 from raftalloc.core.model.throttling import throttle
@@ -130,6 +139,7 @@ def required_rules(command: Command) -> int:
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
         RULES_8 if any(map(is_sum_kind, _limited_kinds(command))) else RULES_1,
+        RULES_9 if _limits_each_agent(command) else RULES_1,
         RULES_5 if offers_shared_cache(command) else RULES_1,
         *_added_fields_in_use(command).values(),
     )
@@ -227,6 +237,15 @@ def _has_costed_bill(command: Command) -> bool:
 
 def _caps_concurrency(command: Command) -> bool:
     return isinstance(command, throttle.SetRateLimit) and command.spec.concurrency > 0
+
+
+def _limits_each_agent(command: Command) -> bool:
+    """Return whether a command is about a limit for each agent, or gives one agent its own account."""
+    if not isinstance(command, throttle.SetRateLimit | throttle.DeleteRateLimit):
+        return False
+    if command.scope.startswith(throttle.AGENT_PREFIX):
+        return isinstance(command, throttle.SetRateLimit) and command.spec.own_account
+    return command.scope.startswith(throttle.EACH_AGENT_PREFIX)
 
 
 def _disables_backfill(command: Command) -> bool:

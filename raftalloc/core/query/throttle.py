@@ -118,7 +118,7 @@ def limit_statuses(
 ) -> list[LimitStatus]:
     """Return a provider's configured limits among `scopes`, or all of them.
 
-    With `with_copies`, an agent's limit has the levels of the tenant that has used it most.
+    With `with_copies`, a limit has the levels of the tenant or agent that has used its copy most.
     """
     provider = state.throttle.provider(name)
     waiters: dict[str, int] = {}
@@ -134,12 +134,13 @@ def limit_statuses(
                 throttle.PROVIDER_SCOPE,
                 throttle.AGENT_PREFIX + circuit.agent,
                 *(throttle.QUOTA_PREFIX + each for each in quotas),
+                *(throttle.EACH_AGENT_PREFIX + each for each in quotas),
             ):
                 stopped.setdefault(scope, []).append((circuit, found))
     copies = provider.copies() if with_copies else {}
 
     def status(scope: str) -> LimitStatus:
-        configured = throttle.split_tenant(scope)[1]
+        configured = throttle.configured_scope(scope)
         included = (scope, *copies.get(scope, ()))
         return LimitStatus(
             name,

@@ -8,6 +8,7 @@ and docs/internals/glossary.md defines the terms.
 
     token_requests  tokens for limiters, and permits
     callers         the limits that apply to a caller
+    agent_buckets   limits that each agent has for itself
     buckets         refill and reconfiguration
     fair_queue      who gets scarce tokens
     team_order      the order of teams in that queue

@@ -56,7 +56,7 @@ _RETIRED_MAX: Final = 2 * RATES_MAX
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
     """Return a scope's state, refilled up to `now_ms`."""
     limit = provider.limits.get(scope)
-    if limit is None:  # A derived limit or a tenant's copy is stored only once it is used.
+    if limit is None:  # A derived limit or a copy is stored only once it is used.
         limit = reconfigure(provider, Limit(scope, updated_ms=now_ms), provider.spec(scope))
     if _is_as_configured(provider, limit):
         buckets = [_carry_over(bucket, limit, now_ms) for bucket in limit.buckets]

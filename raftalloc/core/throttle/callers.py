@@ -4,7 +4,7 @@ A call must pass every limit on its route. From narrowest to widest, those that 
 
 1. its model's rate, while 429s have lowered it
 2. its allocation's rate, if it calls under one
-3. its agent's limit
+3. its agent's limit or, without one, its copy of a limit for each agent (`agent_buckets`)
 4. the limits of its quota and of each quota above
 5. the rate that allocations leave unreserved, if it has no allocation
 6. the provider's limit
@@ -33,11 +33,13 @@ from raftalloc.core.quota.spending import find_tariffs
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Limit, Provider
+from raftalloc.core.throttle import agent_buckets
 from raftalloc.core.throttle.buckets import current_limit, max_cost
 from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate
 
 ALLOCATION_RANK: Final = CRITICAL + 1
 """An allocation's rate is already granted, so it precedes every priority class."""
+_ONE_AGENT_PREFIXES: Final = (throttle.AGENT_PREFIX, *throttle.COPY_PREFIXES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +95,10 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     provider = state.throttle.provider(name)
     if caller.allocation_id:
         return _allocation_route(state, provider, caller, principal)
-    scopes = _agent_scopes(state, provider, principal, caller.agent_id, caller.agent_type)
-    scopes += _shared_scopes(state, provider, caller.agent_type)
+    agent = agent_buckets.CallingAgent(principal, caller.agent_id, caller.agent_type)
+    scopes = _configured_scopes(state, provider, agent, caller.agent_type)
+    if rejection := agent_buckets.check_room(provider, scopes):
+        return rejection
     if not scopes and _has_only_budget(state, provider, caller, principal):
         scopes = [throttle.PROVIDER_SCOPE]  # It has no buckets.
     if not scopes:
@@ -180,8 +184,10 @@ def _allocation_route(
     agent_id = state.strings.text(table.get(row, "agent"))
     quota = state.quotas.names[table.get(row, "quota")]
     agent_type = state.strings.text(table.get(row, "agent_type"))
-    scopes = _agent_scopes(state, provider, principal, agent_id, agent_type)
-    scopes += _shared_scopes(state, provider, quota)
+    agent = agent_buckets.CallingAgent(principal, agent_id, agent_type)
+    scopes = _configured_scopes(state, provider, agent, quota)
+    if rejection := agent_buckets.check_room(provider, scopes):
+        return rejection
     own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
     all_scopes = _with_slowed(
@@ -205,8 +211,7 @@ def account_scope(provider: Provider, scopes: Sequence[str]) -> str:
 def account_circuit(provider: Provider, scopes: Sequence[str], quota: str, agent: str) -> Circuit:
     """Return the circuit of all calls on a caller's account."""
     scope = account_scope(provider, scopes)
-    # Both prefixes mark a limit on one agent: each tenant has its own copy of such a limit.
-    if scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
+    if scope.startswith(_ONE_AGENT_PREFIXES):
         return Circuit(quota, agent)
     # The provider's scope is empty, which gives the circuit of the whole provider.
     return Circuit(scope.removeprefix(throttle.QUOTA_PREFIX))
@@ -229,23 +234,19 @@ def _with_slowed(provider: Provider, scopes: list[str], own: Circuit) -> tuple[s
     return tuple(scopes)
 
 
-def _agent_scopes(
-    state: State, provider: Provider, principal: str, agent_id: str, agent_type: str
+def _configured_scopes(
+    state: State, provider: Provider, agent: agent_buckets.CallingAgent, quota: str
 ) -> list[str]:
-    """Return the scope of the agent's limit, or of its tenant's copy, if one is configured."""
-    scope = throttle.AGENT_PREFIX + agent_id
-    if not provider.spec(scope).rates:
-        return []
-    return [throttle.tenant_scope(tenant_of(state, principal, agent_type), scope)]
-
-
-def _shared_scopes(state: State, provider: Provider, quota: str) -> list[str]:
-    """Return the configured scopes of a quota, its ancestors and the provider."""
+    """Return the scopes of the agent's own limits, and those of a quota, its ancestors and the provider."""
     if len(provider.limits) == 1 and provider.spec().rates:  # The usual case needs no search.
         return [throttle.PROVIDER_SCOPE]
     rows = state.quotas.chain(state.quotas.charged_row(quota))
-    chain = (state.quotas.names[row] for row in rows)
     # A deleted quota is not in the chain, but its limit still covers that agent type.
-    quotas = (throttle.QUOTA_PREFIX + name for name in dict.fromkeys((quota, *chain)))
-    scopes = (*quotas, throttle.PROVIDER_SCOPE)
-    return [scope for scope in scopes if provider.spec(scope).rates]
+    quotas = list(dict.fromkeys((quota, *(state.quotas.names[row] for row in rows))))
+    own: list[str] = []
+    if provider.spec(named := throttle.AGENT_PREFIX + agent.agent_id).rates:
+        own = [throttle.tenant_scope(tenant_of(state, agent.principal, agent.agent_type), named)]
+    elif state.rules.each_agent_limits:
+        own = agent_buckets.find_scopes(state, provider, quotas, agent)
+    shared = (*(throttle.QUOTA_PREFIX + name for name in quotas), throttle.PROVIDER_SCOPE)
+    return own + [scope for scope in shared if provider.spec(scope).rates]

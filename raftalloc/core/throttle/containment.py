@@ -106,6 +106,8 @@ def _billed_circuit(report: Report) -> Circuit:
         for scope in limit_scopes:
             if scope.startswith(throttle.QUOTA_PREFIX):
                 return Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
+            if report.provider.spec(scope).own_account:  # So does an agent with its own account.
+                break
     return _scoped_circuit(report)
 
 

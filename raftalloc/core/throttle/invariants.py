@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttling.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
+from raftalloc.core.model.throttling.throttle import HALF_OPEN, OPEN, add_costs, configured_scope
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers
@@ -84,10 +84,12 @@ def _check_limits(provider: Provider) -> Iterator[str]:
         # `leased_spec` is the configuration under which the leases were issued.
         if len(limit.leases) > limit.leased_spec.fallback_clients:
             yield f"scope {scope!r} has more fallback leases than shares"
-        # A tenant's copy of an agent's limit must equal the original. Any other scope maps to itself.
-        _, configured_scope = split_tenant(scope)
-        if limit.spec != provider.spec(configured_scope):
+        if limit.spec != provider.spec(configured_scope(scope)):
             yield f"scope {scope!r} differs from the limit that it copies"
+        if (scope in provider.separate_accounts) != (
+            limit.is_configured and limit.spec.own_account
+        ):
+            yield f"the index of separate accounts is wrong for scope {scope!r}"
         has_removal_timer = bool(limit.sweep_ms)
         if limit.is_configured == has_removal_timer:
             yield f"scope {scope!r} must be either configured or due for a sweep"

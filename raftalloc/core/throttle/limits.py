@@ -1,8 +1,8 @@
 """Decide the operator's commands on rate limits.
 
 A command's `name` is the provider, and its `scope` selects one of that provider's limits: "" for all
-callers, `quota:NAME` or `agent:ID`. Each decision yields events, which are applied at once, and
-returns the outcome.
+callers, `quota:NAME`, `each_agent:QUOTA` or `agent:ID`. Each decision yields events, which are applied at
+once, and returns the outcome.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttling.throttle import (
     LIMITS_MAX,
-    QUOTA_PREFIX,
     WHOLE_PROVIDER,
     DeleteRateLimit,
     ResumeProvider,
     SetRateLimit,
     describe_limit,
+    quota_of,
 )
 from raftalloc.core.model.throttling.throttle_events import RateLimitDeleted, RateLimitSet
 from raftalloc.core.quota.agent_types import is_known_type
@@ -31,10 +31,10 @@ def set_limit(state: State, command: SetRateLimit) -> Decision:
     """Create or replace a limit. Only a new one needs its quota to exist, and room in the table."""
     name = command.name
     scope = command.scope
-    quota = scope.removeprefix(QUOTA_PREFIX)
+    quota = quota_of(scope)
     # A scope without rates has no limit, though a deleted one may still have state.
     is_new = not state.throttle.provider(name).spec(scope).rates
-    if is_new and scope.startswith(QUOTA_PREFIX) and not is_known_type(state, quota):
+    if is_new and quota and not is_known_type(state, quota):
         return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     if is_new and state.throttle.limit_count >= LIMITS_MAX:
         return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))

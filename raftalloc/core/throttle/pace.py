@@ -48,6 +48,12 @@ def count_calls(
         circuit = Circuit(account.quota, account.agent, model)
         if seconds := _add_calls(traffic.pop(circuit, ()), calls, now_ms):
             traffic[circuit] = seconds
+    drop_stale(provider, now_ms)
+
+
+def drop_stale(provider: Provider, now_ms: int) -> None:
+    """Forget a few of the circuits that are idle, or beyond `CIRCUITS_MAX`."""
+    traffic = provider.traffic
     for _ in range(min(len(traffic), _REMOVALS_MAX)):
         last_ms, _ = next(iter(traffic.values()))[-1]
         if len(traffic) <= CIRCUITS_MAX and last_ms > now_ms - WINDOW_MS:

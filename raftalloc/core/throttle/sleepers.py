@@ -128,8 +128,7 @@ def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -
     if not (is_same_scope or is_whole_provider):
         return False
     # Callers that have their own account with the provider are not paused.
-    others = (limit for limit in provider.limits.values() if limit.scope != blocked.scope)
-    return not any(limit.spec.own_account for limit in others)
+    return all(scope == blocked.scope for scope in provider.separate_accounts)
 
 
 def drop_claims(state: State, command: DropClaims) -> Decision:

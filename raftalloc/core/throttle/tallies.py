@@ -54,10 +54,16 @@ def count(provider: Provider, event: CallsReported, now_ms: int) -> None:
             healthy_ms = max(map(_HEALTHY_MS, witnesses))
         tallies[circuit] = Tally(counts, witnesses, healthy_ms)
         witness = Witness(circuit, now_ms, healthy_ms)
-    # Reinserting kept the tallies in order of their last report, so the stale ones come first.
+    drop_stale(provider, now_ms)
+
+
+def drop_stale(provider: Provider, now_ms: int) -> None:
+    """Remove a few of the tallies that are out of date, or beyond `TALLIES_MAX`."""
+    tallies = provider.tallies
+    # Reinserting keeps the tallies in order of their last report, so the stale ones come first.
     # `since_ms` can precede the last report by half a window, so one window would be too little.
-    stale_ms = now_ms - 2 * policy.window_ms
-    for _ in range(_REMOVALS_MAX):
+    stale_ms = now_ms - 2 * provider.spec().breaker.window_ms
+    for _ in range(min(len(tallies), _REMOVALS_MAX)):
         oldest = next(iter(tallies.values()))
         if len(tallies) <= TALLIES_MAX and oldest.counts.since_ms > stale_ms:
             break

@@ -12,7 +12,12 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Final, assert_never
 
-from raftalloc.core.model.throttling.throttle import DAY_MS, PROVIDER_SCOPE, UNRESERVED_SCOPE
+from raftalloc.core.model.throttling.throttle import (
+    DAY_MS,
+    PROVIDER_SCOPE,
+    UNRESERVED_SCOPE,
+    is_caller_scope,
+)
 from raftalloc.core.model.throttling.throttle_events import (
     HoldExpired,
     RateLimitSwept,
@@ -21,7 +26,7 @@ from raftalloc.core.model.throttling.throttle_events import (
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider, parse_circuit, split_subject
-from raftalloc.core.throttle import health
+from raftalloc.core.throttle import agent_buckets, health
 from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.grants import reserved_rate
 
@@ -62,7 +67,7 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
 def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     """Remove a limit that is not configured once it is full and unused, or else schedule another check.
 
-    Such a limit was deleted, derived from allocations, or copied for a tenant. It would come back with
+    Such a limit was deleted, derived from allocations, or copied. It would come back with
     full buckets, so removing it any earlier would add tokens. A configured limit never gets here,
     because `evolve.throttle` sets this timer only on the others, and clears it on configuration.
 
@@ -79,7 +84,11 @@ def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     # allocation has a rate and anyone requests tokens.
     in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
     # Held tokens may yet be charged, prepaid ones refunded, and leased fallback shares spent.
-    if not (wait_ms or limit.held or limit.prepaid or limit.leases or in_use):
-        return RateLimitSwept(provider.name, scope, next_ms=0)
-    next_sweep_ms = state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS)
-    return RateLimitSwept(provider.name, scope, next_ms=next_sweep_ms)
+    if wait_ms or limit.held or limit.prepaid or limit.leases or in_use:
+        return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS))
+    if is_caller_scope(scope):
+        idle_at_ms = provider.limits[scope].updated_ms + agent_buckets.idle_ms(provider)
+        if idle_at_ms > state.now_ms:
+            # Round up to a second, so that many agents share the log entry that removes them.
+            return RateLimitSwept(provider.name, scope, idle_at_ms + -idle_at_ms % 1_000)
+    return RateLimitSwept(provider.name, scope, next_ms=0)

@@ -265,7 +265,7 @@ def _count_sleep(previous: RateDrawn | None, now_ms: int) -> Iterator[CallThrott
 
 def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     """Build the event that attributes a throttled call, or its wait, to a blocker."""
-    _, scope = throttle.split_tenant(record.limiting_scope)
+    scope = throttle.configured_scope(record.limiting_scope)
     if scope.startswith(throttle.ALLOCATION_PREFIX):
         scope = throttle.ALLOCATION_PREFIX  # One blocker for all allocations keeps rollups small.
     if record.reason == BUDGET_HELD:

@@ -1,4 +1,4 @@
-"""Check the values in a quota change or a budget delegation against the caller's scope."""
+"""Check the values in a quota change, a rate limit or a budget delegation against the caller's scope."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.access.quota_changes import names, review
 from raftalloc.core.access.quota_changes.tree import QuotaCommand, Tree
 from raftalloc.core.model import rejections
+from raftalloc.core.model.throttling.throttle import EACH_AGENT_PREFIX, SetRateLimit
 from raftalloc.core.state.quotas.tenancy import widest
 from raftalloc.errors import Forbidden, Rejected
 
@@ -39,6 +40,13 @@ def confine_change(state: State, authority: Authority, command: QuotaCommand) ->
     if problem := review.find_problem(state, review.with_divided_rights(state, confined)):
         raise Forbidden(problem)
     return confined if state.rules.strict_delegation else command
+
+
+def confine_rate_limit(authority: Authority, command: SetRateLimit) -> SetRateLimit:
+    """Keep a scoped caller's limit for each agent from replacing that of a higher quota."""
+    if authority.scope.is_cluster_wide or not command.scope.startswith(EACH_AGENT_PREFIX):
+        return command
+    return replace(command, spec=replace(command.spec, nested=True))
 
 
 def check_delegation(state: State, authority: Authority, command: DelegateBudget) -> None:

@@ -99,7 +99,7 @@ def throttled_to_proto(
 ) -> pb.Throttled | None:
     if throttled is None:
         return None
-    _, scope = throttle.split_tenant(throttled.scope)
+    scope = throttle.configured_scope(throttled.scope)
     return pb.Throttled(
         reason=throttled.reason,
         retry_after_ms=throttled.retry_after_ms,
@@ -165,8 +165,9 @@ def _limit_to_proto(name: str, scope: str, spec: throttle.LimitSpec) -> pb.RateL
         fallback_percent=spec.fallback_percent,
         fallback_clients=spec.fallback_clients,
     )
-    if scope.startswith(throttle.QUOTA_PREFIX):
-        message.quota = scope.removeprefix(throttle.QUOTA_PREFIX)
+    if quota := throttle.quota_of(scope):
+        message.quota = quota
+        message.each_agent = scope.startswith(throttle.EACH_AGENT_PREFIX)
     elif scope.startswith(throttle.AGENT_PREFIX):
         message.agent_id = scope.removeprefix(throttle.AGENT_PREFIX)
     else:  # Only the limit of a whole provider has these policies.

@@ -26,12 +26,13 @@ from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_4, RULES_6
 from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
+from raftalloc.core.model.throttling.throttle import SetRateLimit
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
-from raftalloc.server.auth.quotas import check_delegation, confine_change
+from raftalloc.server.auth.quotas import check_delegation, confine_change, confine_rate_limit
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
@@ -102,6 +103,8 @@ class Writer:
             command = replace(command, quotas=call.scope.quotas)
         elif isinstance(command, QuotaCommand):
             command = confine_change(self._engine.state, call.authority, command)
+        elif isinstance(command, SetRateLimit):
+            command = confine_rate_limit(call.authority, command)
         elif isinstance(command, DelegateBudget):
             check_delegation(self._engine.state, call.authority, command)
         if isinstance(command, SetPrices) and not await self.has_rules(RULES_6):

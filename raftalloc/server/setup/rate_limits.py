@@ -42,6 +42,8 @@ from raftalloc.values.rates import Rate
 from raftalloc.values.times import format_exact_duration
 
 _SCOPES: Final = {"quotas": "quota", "agents": "agent_id"}
+_EACH_AGENT: Final = "each_agent"
+_NESTED_TABLES: Final = (*_SCOPES, _EACH_AGENT)
 
 
 class RateLimitHandler(PerObjectHandler[RateLimit]):
@@ -56,13 +58,12 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         return bool(config.api_rate_limit) or super().is_used(config)
 
     def parse(self, config: Config) -> Entries[RateLimit]:
-        entries = []
+        entries: list[Entry[RateLimit]] = []
         for section in config.setup[self.section].children() if super().is_used(config) else ():
-            if section.settings.keys() - _SCOPES or not section.settings:
-                entries.append(_parse(section, section.name, {}))
+            entries += _parse_table(section, section.name, {})
             for table, key in _SCOPES.items():
-                scoped = section.child(table).children()
-                entries += [_parse(each, section.name, {key: each.name}) for each in scoped]
+                for each in section.child(table).children():
+                    entries += _parse_table(each, section.name, {key: each.name})
         return {_name(each.request): each for each in entries}
 
     async def read(self, client: Client) -> Entries[RateLimit]:
@@ -105,6 +106,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
             for scope, key in _SCOPES.items():
                 if name := getattr(entry.request, key):
                     table = table.setdefault(scope, {}).setdefault(name, {})
+            if entry.request.each_agent:
+                table = table.setdefault(_EACH_AGENT, {})
             table.update(entry.settings)
         return {self.section: tables}
 
@@ -117,7 +120,10 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
     async def delete(self, request: RateLimit, client: Client) -> None:
         await client.throttle.delete_limit(
             throttle_pb2.DeleteLimitRequest(
-                name=request.name, quota=request.quota, agent_id=request.agent_id
+                name=request.name,
+                quota=request.quota,
+                agent_id=request.agent_id,
+                each_agent=request.each_agent,
             )
         )
 
@@ -144,12 +150,24 @@ def _describe_excess(provider: RegisterNodeRequest, limits: Entries[RateLimit]) 
 
 
 def _name(limit: RateLimit) -> str:
+    if limit.each_agent:
+        return f"{limit.name} for each agent of quota {limit.quota}"
     scope = (f" for {key} {value}" for key in _SCOPES.values() if (value := getattr(limit, key)))
     return limit.name + "".join(scope)
 
 
-def _parse(section: Section, name: str, scope: Mapping[str, str]) -> Entry[RateLimit]:
-    settings = {key: value for key, value in section.settings.items() if key not in _SCOPES}
+def _parse_table(
+    section: Section, name: str, scope: Mapping[str, str]
+) -> Iterator[Entry[RateLimit]]:
+    """Yield a table's own limit, unless it only holds other tables, and its limit for each agent."""
+    if section.settings.keys() - _NESTED_TABLES or not section.settings:
+        yield _parse(section, name, scope)
+    if _EACH_AGENT in section.settings:
+        yield _parse(section.child(_EACH_AGENT), name, {"quota": ROOT, **scope, _EACH_AGENT: True})
+
+
+def _parse(section: Section, name: str, scope: Mapping[str, Any]) -> Entry[RateLimit]:
+    settings = {key: value for key, value in section.settings.items() if key not in _NESTED_TABLES}
     bursts = settings.pop("burst", {})
     with section.locate_errors("limit.", "name"):
         limit = build_set_rate_limit_request(name, **{**settings, **scope}).limit

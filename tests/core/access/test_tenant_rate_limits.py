@@ -79,4 +79,4 @@ def test_status_shows_the_busiest_tenant_and_explain_the_callers_own():
 @pytest.mark.parametrize("tenant", ["", "a", "a,", "a, agent:b", ",, ", "tenant:"])
 def test_scope_of_a_copy_is_unambiguous(tenant):
     scope = "agent:x, agent:y,,"
-    assert throttle.split_tenant(throttle.tenant_scope(tenant, scope)) == (tenant, scope)
+    assert throttle.configured_scope(throttle.tenant_scope(tenant, scope)) == scope

@@ -110,6 +110,21 @@ def test_a_billing_error_takes_one_attempt_and_blocks_other_clients(sdk, drive, 
 
 
 @pytest.mark.slow
+def test_each_agent_has_its_own_rate(drive, provider):
+    async def scenario(manager, client):
+        await manager.set_rate_limit("mock", requests="1/day", each_agent=True)
+        await generate(client)
+        async with connect(
+            openai, provider.url, manager.rate_limiter("mock", agent_id="b")
+        ) as other:
+            await generate(other)
+        await limit_when(manager, lambda limit: limit.buckets[0].available == 998)
+        limit = await manager.get_rate_limit("mock", each_agent=True)
+        assert limit.buckets[0].available == 0
+
+    drive(openai, scenario, requests="1000/day")
+
+
 def test_server_errors_open_the_breaker(drive, provider):
     async def scenario(manager, client):
         with pytest.raises(anthropic.APIStatusError):

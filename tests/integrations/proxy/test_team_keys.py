@@ -37,6 +37,12 @@ def test_the_model_chooses_the_limit(team, manager):
     assert [team.call(body=PROMPT | {"model": each}).status for each in models] == [200, 429, 200]
 
 
+def test_each_agent_has_its_own_rate(team, manager):
+    manager.set_rate_limit(team.name, requests="1/day", quota=team.name, each_agent=True)
+    agents = ("acme", "acme", "bolt")
+    assert [team.call(x_raftalloc_agent=each).status for each in agents] == [200, 429, 200]
+
+
 def test_a_budget_needs_no_rate_limit_unless_others_have_one(team, manager):
     manager.delete_rate_limit(team.name)
     assert "UNKNOWN_RATE_LIMIT" in team.call().text

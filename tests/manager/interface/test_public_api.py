@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from datetime import timedelta
 from pathlib import Path
 
@@ -214,12 +216,12 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
     run(scenario())
 
 
-@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("number", range(8))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
     examples = code_blocks(GUIDE, "python")
     examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
-    assert len(examples) == 7
+    assert len(examples) == 8
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     exec(examples[number], {"__name__": "__main__"})
@@ -233,3 +235,27 @@ def test_python_guide_runs_the_jobs_of_one_site_in_turn(tmp_path, monkeypatch, c
     exec(example, {"__name__": "__main__"})
     lines = [line for line in capsys.readouterr().out.splitlines() if "example.com" in line]
     assert lines == ["start example.com", "end example.com"] * 2
+
+
+@pytest.mark.slow
+def test_python_guide_gives_each_customer_its_plan(tmp_path, monkeypatch, capsys):
+    (example,) = (each for each in code_blocks(GUIDE, "python") if "each_agent" in each)
+    monkeypatch.chdir(tmp_path)
+    program = {"__name__": "recipe"}
+    exec(example, program)
+    running, peaks, times = Counter(), Counter(), {}
+
+    async def call_crm(customer):
+        times.setdefault(customer, []).append(asyncio.get_running_loop().time())
+        running[customer] += 1
+        peaks[customer] = max(peaks[customer], running[customer])
+        await asyncio.sleep(0.05)
+        running[customer] -= 1
+
+    program["call_crm"] = call_crm
+    asyncio.run(program["main"]())
+    assert capsys.readouterr().out.count("synced") == 9
+    assert peaks["acme"] == peaks["bolt"] == 2
+    assert 2 < peaks["zeta"] <= 8
+    # Ten of a customer's 18 calls are its burst, and the others follow at ten a second.
+    assert times["acme"][-1] - times["acme"][0] > 0.7

@@ -184,7 +184,11 @@ async def set_up(harness, min_run_ms):
         await harness.add_quota(name, "org")
         await harness.add_quota(f"{name}-sub", name)
         await harness.bind(f"{name}-user", "operator", quota=name)
-        for scope in ({"quota": name}, {"agent_id": f"{name}-agent"}):
+        for scope in (
+            {"quota": name},
+            {"quota": name, "each_agent": True},
+            {"agent_id": f"{name}-agent"},
+        ):
             limit = build_set_rate_limit_request("api", requests="5/s", **scope)
             await admin.throttle.set_limit(limit)
     spec = pools_pb2.PoolSpec(name=f"{SECRET}pool", dedicated_to=[THEIRS])

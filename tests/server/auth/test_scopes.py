@@ -17,7 +17,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
-from tests.server.auth.support import HOUR_MS, request, run
+from tests.server.auth.support import HOUR_MS, request, run, two_tenants
 from tests.server.support.calls import call_rpc
 
 CRITICAL, HIGH, LOW = types_pb2.PRIORITY_CRITICAL, types_pb2.PRIORITY_HIGH, types_pb2.PRIORITY_LOW
@@ -363,5 +363,30 @@ def test_bad_input_names_its_field():
                 await call_rpc(harness.replica.transport, f"Access/{name}", message)
             assert (caught.value.field, bool(caught.value.remedy)) == (field, True)
         assert len((await harness.admin.access.list_access()).bindings) == 1
+
+    run(scenario)
+
+
+def test_tenant_limits_each_agent_below_its_quota_but_cannot_lift_a_higher_limit():
+    async def scenario(harness):
+        risk, trading = await two_tenants(harness)
+        await harness.add_quota("desk", "risk")
+
+        def set_limit(client, quota, rate):
+            request = build_set_rate_limit_request(
+                "crm", requests=rate, quota=quota, each_agent=True
+            )
+            return client.throttle.set_limit(request)
+
+        await set_limit(harness.admin, "risk", "1/day")
+        await set_limit(risk, "desk", "9/day")
+        for client, quota in ((risk, "risk"), (risk, "root"), (trading, "desk")):
+            with pytest.raises(Forbidden):
+                await set_limit(client, quota, "9/day")
+        call = throttle_pb2.AcquireRequest(
+            caller={"name": "crm", "agent_id": "a", "agent_type": "desk"}
+        )
+        assert [(await risk.throttle.acquire(call)).granted for _ in range(2)] == [True, False]
+        assert not (await trading.throttle.list_limits()).limits
 
     run(scenario)

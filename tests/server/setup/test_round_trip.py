@@ -119,7 +119,10 @@ def build_random_setup(manager, rng):
             breaker=pick(False, {"open_for": 1.5}), adaptive=pick(False, {"min_percent": 7})
         )
         scope = pick(
-            policies, {"quota": pick(*quotas), **some(own_account=True)}, {"agent_id": name}
+            policies,
+            {"quota": pick(*quotas), **some(own_account=True)},
+            {"agent_id": name},
+            {"quota": pick(*quotas), "each_agent": True},
         )
         rates = {"requests": ["900/7s", "9000/day"]} | some(
             tokens="1M/min", burst={"requests": 800}, fallback_percent=10

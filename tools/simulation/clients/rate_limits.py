@@ -85,6 +85,8 @@ class RateWorkload:
             requests=f"{RATES['requests']}/s",
             tokens=f"{RATES['tokens']}/s",
             burst=BURSTS,
+            each_agent=self._world.seed % 2
+            == 1,  # All clients are one agent, so the bound is the same.
             fallback_percent=self.fallback_percent,
             fallback_clients=CLIENTS if self.fallback_percent else 0,
         )
@@ -101,7 +103,7 @@ class RateClient:
     def __init__(self, world: World, name: str, caller: ThrottleCaller | None = None) -> None:
         self._world, self._name, self._rng = world, name, RandomSource(world.seed, name)
         self._state = LimiterState(
-            caller or ThrottleCaller(name=NAME), name, outage_timeout=math.inf
+            caller or ThrottleCaller(name=NAME, agent_id="customer"), name, outage_timeout=math.inf
         )
         self._timer: ReplicaTimer | None = None
         self._outstanding: DrawRequest | None = None

@@ -35,6 +35,13 @@ _DIGITS_MAX: Final = 20
 Provider = Annotated[str, typer.Argument(metavar="NAME", help="Provider name, such as openai.")]
 Quota = Annotated[str, typer.Option(help="Select the limit shared by the agents under this quota.")]
 Agent = Annotated[str, typer.Option("--agent", "-a", help="Select the limit of this agent.")]
+EachAgent = Annotated[
+    bool,
+    typer.Option(
+        "--each-agent",
+        help="Select the limit that every agent under --quota has for itself. Default quota: root.",
+    ),
+]
 
 
 @app.command("set")
@@ -59,6 +66,7 @@ def set_limit(
     ] = None,
     quota: Quota = "",
     agent: Agent = "",
+    each_agent: EachAgent = False,
     breaker: Annotated[
         list[str] | None,
         typer.Option(
@@ -88,7 +96,7 @@ def set_limit(
         bool,
         typer.Option(
             "--own-account",
-            help="Keep the provider errors of --quota apart from those of other callers.",
+            help="Keep the provider errors of --quota, --agent or each agent apart from those of other callers.",
         ),
     ] = False,
 ) -> None:
@@ -120,6 +128,7 @@ def set_limit(
         fallback_clients=fallback_clients,
         concurrency=None if concurrency is None else check_count(concurrency, "concurrency", 1),
         own_account=own_account,
+        each_agent=each_agent,
     )
     replaced = connection.call(lambda client: read_replaced(client, request.limit))
     response = connection.call(lambda client: client.throttle.set_limit(request))
@@ -150,10 +159,14 @@ def list_limits(
 @app.command("show")
 @read_command
 def show_limit(
-    connection: Connection, name: Provider, quota: Quota = "", agent: Agent = ""
+    connection: Connection,
+    name: Provider,
+    quota: Quota = "",
+    agent: Agent = "",
+    each_agent: EachAgent = False,
 ) -> None:
     """Show a limit's levels and settings, and why it is throttling callers."""
-    request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent))
+    request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent, each_agent))
     response = connection.call(lambda client: client.throttle.get_limit(request))
     connection.show(response, lambda: tables.print_limit(response.status))
 
@@ -224,12 +237,16 @@ def resume_provider(
 @app.command("delete")
 @cluster_command
 def delete_limit(
-    connection: Connection, name: Provider, quota: Quota = "", agent: Agent = ""
+    connection: Connection,
+    name: Provider,
+    quota: Quota = "",
+    agent: Agent = "",
+    each_agent: EachAgent = False,
 ) -> None:
     """Delete one rate limit. The provider's other limits stay."""
-    request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent))
+    request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent, each_agent))
     response = connection.call(lambda client: client.throttle.delete_limit(request))
-    message = f"deleted the limit on {name} for {tables.format_scope(quota, agent)}"
+    message = f"deleted the limit on {name} for {tables.format_scope(request)}"
     connection.show(response, lambda: output.print_line(message, note=f"index {response.index}"))
     _warn_if_teams_are_refused(connection, name)
 

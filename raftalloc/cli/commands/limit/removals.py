@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 async def read_replaced(client: Client, new: throttle_pb2.RateLimit) -> throttle_pb2.RateLimit:
     """Return the limit that `new` would replace, which is empty if the caller can see none."""
-    request = throttle_pb2.GetLimitRequest(name=new.name, quota=new.quota, agent_id=new.agent_id)
+    request = throttle_pb2.GetLimitRequest(
+        name=new.name, quota=new.quota, agent_id=new.agent_id, each_agent=new.each_agent
+    )
     try:
         return (await client.throttle.get_limit(request)).status.limit
     except Unavailable:

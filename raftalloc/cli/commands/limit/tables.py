@@ -14,11 +14,13 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import throttle_pb2
 
 
-def format_scope(quota: str, agent_id: str) -> str:
+def format_scope(limit: throttle_pb2.RateLimit | throttle_pb2.DeleteLimitRequest) -> str:
     """Name the callers that a limit covers."""
-    if quota:
-        return f"quota {quota}"
-    return f"agent {agent_id}" if agent_id else "all callers"
+    if limit.each_agent:
+        return "each agent" if limit.quota in ("", "root") else f"each agent of {limit.quota}"
+    if limit.quota:
+        return f"quota {limit.quota}"
+    return f"agent {limit.agent_id}" if limit.agent_id else "all callers"
 
 
 def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
@@ -31,7 +33,7 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
     rows = (
         (
             status.limit.name,
-            format_scope(status.limit.quota, status.limit.agent_id),
+            format_scope(status.limit),
             setting,
             f"{available}/{size}",
             str(held),
@@ -49,9 +51,7 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
     """Print a limit's levels, its settings and the reasons that it throttles callers."""
     limit = status.limit
     provider = status.provider
-    output.print_line(
-        f"{limit.name} for {format_scope(limit.quota, limit.agent_id)}, {status.waiters} waiting"
-    )
+    output.print_line(f"{limit.name} for {format_scope(limit)}, {status.waiters} waiting")
     rows = (
         (
             format_rate(bucket.rate),
@@ -70,8 +70,11 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
         output.print_table(output.table("", columns, rows))
     if limit.concurrency:
         output.print_line(f"concurrency: {status.in_flight} of {limit.concurrency} calls in flight")
+    if limit.each_agent:
+        output.print_line("levels: those of the agent that has the least left")
     if limit.own_account:
-        output.print_line("own account", note="errors of other callers do not stop this quota")
+        owner = "an agent" if limit.each_agent or limit.agent_id else "this quota"
+        output.print_line("own account", note=f"errors of other callers do not stop {owner}")
     output.print_line(
         f"breaker: {provider.breaker.replace('_', '-')}", note=_describe_breaker(limit.breaker)
     )

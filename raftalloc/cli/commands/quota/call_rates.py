@@ -42,7 +42,8 @@ def note_unpaced_rates(
 
 async def _paced_names(client: Client, quota: str) -> list[str]:
     try:
-        return [limit.name for limit in await read_limits(client) if limit.quota == quota]
+        limits = await read_limits(client)
+        return [each.name for each in limits if each.quota == quota and not each.each_agent]
     except RaftallocError:
         return []  # Advice must not make a completed change look as if it had failed.
 

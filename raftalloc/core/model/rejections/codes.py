@@ -69,6 +69,7 @@ EARLIEST_START: Final = "earliest_start"
 """The number, added to replies and never stored, that gives a reservation's first possible start."""
 
 HOLDER: Final = "holder"
+CALLER_AGENT: Final = "caller.agent_id"
 """Field reported for the ID of a rate limiter or permit."""
 
 TERMS: Final = "terms"

@@ -31,6 +31,11 @@ SLOWED_ACCOUNT: Final = "slowed"
 SLOWED_PREFIXES: Final = (MODEL_PREFIX, SLOWED_ACCOUNT)
 TENANT_PREFIX: Final = "tenant:"
 """A tenant's copy of an agent's limit. It has the same settings and its own buckets."""
+EACH_AGENT_PREFIX: Final = "each_agent:"
+"""A limit that every agent under a quota has for itself. See `core.throttle.agent_buckets`."""
+CALLER_PREFIX: Final = "caller:"
+"""One agent's copy of such a limit."""
+COPY_PREFIXES: Final = (TENANT_PREFIX, CALLER_PREFIX)
 
 SPEND_MS: Final = 1_000
 """How long a client may spend a grant. Must be well below `HOLD_MS`."""
@@ -51,6 +56,8 @@ RATES_MAX: Final = 16
 LIMITS_MAX: Final = 2_048
 HOLDERS_MAX: Final = 32_768
 """Per provider, counting limiters and permits."""
+AGENT_BUCKETS_MAX: Final = 131_072
+"""The limits of one provider at which no further agent gets a copy of a limit for each agent."""
 
 # Reasons for granting nothing.
 RATE: Final = "RATE"
@@ -112,15 +119,41 @@ WHOLE_PROVIDER: Final = Circuit()
 
 def tenant_scope(tenant: str, scope: str) -> str:
     """Return the scope of a tenant's copy of a limit, such as `tenant:risk, agent:worker_1`."""
-    return f"{TENANT_PREFIX}{tenant.replace(',', ',,')}, {scope}" if tenant else scope
+    return _copy_scope(TENANT_PREFIX, tenant, scope) if tenant else scope
 
 
-def split_tenant(scope: str) -> tuple[str, str]:
-    """Return a scope's tenant, if any, and the scope under which it is configured."""
-    if not scope.startswith(TENANT_PREFIX):
-        return "", scope
+def caller_scope(agent_id: str, scope: str) -> str:
+    """Return the scope of an agent's copy of a limit, such as `caller:acme, each_agent:customer`."""
+    return _copy_scope(CALLER_PREFIX, agent_id, scope)
+
+
+def _copy_scope(prefix: str, owner: str, scope: str) -> str:
+    # A comma in a name is doubled, so that no name can imitate the separator.
+    return f"{prefix}{owner.replace(',', ',,')}, {scope}"
+
+
+def _split_copy(scope: str) -> tuple[str, str]:
+    """Return the first owner that a copy's scope names, and the scope that it copies."""
     end = scope.replace(",,", "__").find(", ")
-    return scope[len(TENANT_PREFIX) : end].replace(",,", ","), scope[end + 2 :]
+    return scope[scope.index(":") + 1 : end].replace(",,", ","), scope[end + 2 :]
+
+
+def configured_scope(scope: str) -> str:
+    """Return the scope under which a limit is configured. That is its own, unless it is a copy."""
+    while scope.startswith(COPY_PREFIXES):
+        _, scope = _split_copy(scope)
+    return scope
+
+
+def is_caller_scope(scope: str) -> bool:
+    """Return whether a limit is one agent's copy of a limit for each agent."""
+    return scope.startswith(COPY_PREFIXES) and configured_scope(scope).startswith(EACH_AGENT_PREFIX)
+
+
+def quota_of(scope: str) -> str:
+    """Return the quota on which a limit is configured, or an empty string if it has none."""
+    has_quota = scope.startswith((QUOTA_PREFIX, EACH_AGENT_PREFIX))
+    return scope.partition(":")[2] if has_quota else ""
 
 
 def cost_dimension(dimension: str) -> str:
@@ -157,6 +190,14 @@ def max_costs(a: Vector, b: Vector) -> Vector:
 
 def describe_limit(name: str, scope: str) -> str:
     """Name a limit in a message: `openai`, or `openai (quota research)`."""
+    if scope.startswith(EACH_AGENT_PREFIX):
+        return f"{name} (each agent of quota {quota_of(scope)})"
+    if is_caller_scope(scope):
+        owner, copied = _split_copy(scope)
+        if scope.startswith(TENANT_PREFIX):
+            return describe_limit(name, copied)
+        caller = f"agent {owner}" if owner else "callers without an agent ID"
+        return f"{name} ({caller}, under the limit for each agent of quota {quota_of(copied)})"
     parts = ", ".join(part.replace(":", " ", 1) for part in scope.split(", "))
     return f"{name} ({parts})" if scope else name
 
@@ -196,7 +237,10 @@ class AdaptivePolicy:
 
 @dataclass(frozen=True, slots=True)
 class LimitSpec:
-    """See `RateLimit` in throttle.proto. Its concurrency is a rate of `SLOTS`."""
+    """See `RateLimit` in throttle.proto. Its concurrency is a rate of `SLOTS`.
+
+    A `nested` limit for each agent applies beside that of a higher quota, and not instead.
+    """
 
     rates: tuple[Rate, ...] = ()
     fallback_percent: int = 0
@@ -204,6 +248,7 @@ class LimitSpec:
     breaker: BreakerPolicy = BreakerPolicy()
     adaptive: AdaptivePolicy = AdaptivePolicy()
     own_account: bool = False
+    nested: bool = False
 
     @property
     def concurrency(self) -> int:

@@ -16,7 +16,7 @@ class RateLimitSet:
 
     Attributes:
         name: The provider.
-        scope: Empty for the whole provider, `quota:NAME` or `agent:ID`.
+        scope: Empty for the whole provider, `quota:NAME`, `each_agent:QUOTA` or `agent:ID`.
         spec: Rates, fallback set-aside, and breaker and AIMD settings.
     """
 
@@ -40,7 +40,7 @@ class RateLimitDeleted:
 
 @dataclass(frozen=True, slots=True)
 class RateLimitSwept:
-    """The levels of a deleted limit, or of one derived from allocations, were checked for removal.
+    """The levels of a deleted limit, of a copy, or of one derived from allocations, were checked for removal.
 
     Attributes:
         name: The provider.

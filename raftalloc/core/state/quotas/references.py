@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.throttling.throttle import NO_LIMIT_SPEC, QUOTA_PREFIX
+from raftalloc.core.model.throttling.throttle import NO_LIMIT_SPEC, quota_of
 from raftalloc.core.state.root import State
 
 
@@ -48,8 +48,8 @@ def find_references(state: State) -> dict[str, str]:
         references |= dict.fromkeys(template.event.shared_with, "a shared reservation")
     for provider in work.counted(state.throttle.providers.values(), 1):
         for scope in work.counted(provider.limits, 1):
-            if scope.startswith(QUOTA_PREFIX) and provider.spec(scope) != NO_LIMIT_SPEC:
-                references[scope.removeprefix(QUOTA_PREFIX)] = "a rate limit"
+            if quota_of(scope) and provider.spec(scope) != NO_LIMIT_SPEC:
+                references[quota_of(scope)] = "a rate limit"
     references |= dict.fromkeys(state.pools.by_tenant, "a dedicated pool")
     return references | find_bindings(state)
 
@@ -67,10 +67,10 @@ def named_types(state: State) -> dict[str, None]:
         for by_quota in state.templates.by_name.values():
             names += by_quota
         names += (
-            scope.removeprefix(QUOTA_PREFIX)
+            quota_of(scope)
             for provider in state.throttle.providers.values()
             for scope in provider.limits
-            if scope.startswith(QUOTA_PREFIX) and provider.spec(scope).rates
+            if quota_of(scope) and provider.spec(scope).rates
         )
         state.caches.named_types = dict.fromkeys(names)
     return state.caches.named_types

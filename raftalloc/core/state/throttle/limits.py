@@ -3,7 +3,8 @@
 A provider has one `Limit` per scope. A holder's tokens stay held until it reports their use.
 
 Besides the limits that operators configure, there are derived ones: an allocation's rate, the rate
-that allocations leave over, a rate that 429s have lowered, and copies of an agent's limit, one per tenant.
+that allocations leave over, a rate that 429s have lowered, copies of an agent's limit, one per tenant,
+and copies of a limit for each agent, one per agent.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that token request.
@@ -20,21 +21,22 @@ from raftalloc.core import work
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttling.throttle import (
     CLOSED,
+    COPY_PREFIXES,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
     REQUESTS,
     SLOTS,
-    TENANT_PREFIX,
     WHOLE_PROVIDER,
     Circuit,
     LimitSpec,
-    split_tenant,
+    configured_scope,
 )
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
+from raftalloc.core.state.throttle.compaction import compacted
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import Trees
 
@@ -128,7 +130,7 @@ class Limit(NamedTuple):
     @property
     def is_configured(self) -> bool:
         """Whether an operator set this limit. Any other is removed once its buckets are full."""
-        return bool(self.spec.rates) and not self.scope.startswith(TENANT_PREFIX)
+        return bool(self.spec.rates) and not self.scope.startswith(COPY_PREFIXES)
 
     def held_in(self, bucket: Bucket) -> int:
         """Return the tokens of one of this limit's buckets that are held."""
@@ -279,6 +281,7 @@ class Provider:
         tallies: Recent outcomes by circuit, least recently reported first.
         traffic: Recent calls by account and model, least recently used first.
         trees: The teams that share each limit.
+        separate_accounts: Derived: the scopes that are configured with `own_account`.
     """
 
     name: str
@@ -292,6 +295,7 @@ class Provider:
     tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
     traffic: OrderedDict[Circuit, Traffic] = field(default_factory=OrderedDict)
     trees: Trees = field(default_factory=dict)
+    separate_accounts: dict[str, None] = field(default_factory=dict)
 
     def is_healthy(self, now_ms: int) -> bool:
         """Return True if no call is stopped. False may only mean that some circuit was stopped lately."""
@@ -311,19 +315,32 @@ class Provider:
         return any(self.spec(scope).concurrency for scope in scopes)
 
     def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
-        """Return a scope's configuration. A tenant's copy that is not stored has the original's."""
-        # `split_tenant` returns the tenant and the original scope.
-        limit = self.limits.get(scope) or self.limits.get(split_tenant(scope)[1])
+        """Return a scope's configuration. A copy that is not stored has the original's."""
+        limit = self.limits.get(scope) or self.limits.get(configured_scope(scope))
         return limit.spec if limit else NO_LIMIT_SPEC
 
     def copies(self) -> dict[str, list[str]]:
-        """Return the scopes of the tenants' copies, by the scope that they copy."""
+        """Return the scopes of the copies, by the scope that they copy."""
         copies: dict[str, list[str]] = {}
         for scope in work.counted(self.limits, 1):
-            if scope.startswith(TENANT_PREFIX):
-                _, original = split_tenant(scope)
-                copies.setdefault(original, []).append(scope)
+            if scope.startswith(COPY_PREFIXES):
+                copies.setdefault(configured_scope(scope), []).append(scope)
         return copies
+
+    def index_account(self, limit: Limit) -> None:
+        """Update `separate_accounts` for a limit that was configured, deleted or loaded."""
+        if limit.is_configured and limit.spec.own_account:
+            self.separate_accounts[limit.scope] = None
+        else:
+            self.separate_accounts.pop(limit.scope, None)
+
+    def release_memory(self) -> None:
+        """Shrink the tables that a crowd of agents has left almost empty."""
+        self.limits = compacted(self.limits)
+        self.holders = compacted(self.holders)
+        self.tallies = compacted(self.tallies)
+        self.traffic = compacted(self.traffic)
+        self.trees = compacted(self.trees)
 
     def waiters(self, now_ms: int) -> list[RateDrawn]:
         """Return the queued holders whose last token request got nothing."""
@@ -380,9 +397,9 @@ class Throttle:
 
     def rebuild_deadlines(self) -> None:
         """Drop superseded timers, which would otherwise all be popped in one step when idle."""
-        timers = list(self.timers())
+        timers = list(work.counted(self.timers(), 1))
         self.deadlines.clear()
-        for timer in timers:
+        for timer in work.counted(timers, 1):
             self.deadlines.push(*timer)
         # Waiting for as many pushes as there are timers keeps the amortized cost of a rebuild low.
         self._pushes_left = max(len(timers), STALE_TIMERS_MIN)

@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.calendars import DAY_MS
-from raftalloc.core.model.throttling.throttle import add_costs, min_costs, subtract_costs
+from raftalloc.core.model.throttling.throttle import REQUESTS, add_costs, min_costs, subtract_costs
+from raftalloc.core.state.throttle.compaction import compacted
 
 RETIRED_MAX: Final = 16_384
 """Meters that are kept without a holder. The oldest is dropped first."""
@@ -27,6 +28,8 @@ RETIRED_MS: Final = 7 * DAY_MS
 """How long they are kept, not counting outages. A limiter that returns later resumes from the totals
 that it saw confirmed.
 """
+BRIEF_MS: Final = 100_000
+"""The same for a limiter that finished its work under a limit for each agent, as those come and go."""
 _DROPPED_MAX: Final = 1_024
 """Meters that one `drop_old` call drops."""
 
@@ -62,6 +65,7 @@ class Meters:
         active: The meters of current holders.
         retired: Those of former holders, oldest first.
         retired_ms: When each of those was retired, in the same order.
+        brief: The keys of those that are kept for only `BRIEF_MS`, oldest first.
         expired: Active meters whose holder has just expired with a hold left. The same log entry
             charges those holds, so this is empty between entries.
         held: Derived: the holds in unit-ms by (quota row, workflow, budget kind). None until needed.
@@ -72,6 +76,7 @@ class Meters:
         self.active: dict[MeterKey, CallsBilled] = {}
         self.retired: OrderedDict[MeterKey, CallsBilled] = OrderedDict()
         self.retired_ms: dict[MeterKey, int] = {}
+        self.brief: OrderedDict[MeterKey, None] = OrderedDict()
         self.expired: dict[MeterKey, None] = {}
         self.held: dict[tuple[int, str, str], int] | None = None
         self.tariffs: dict[Payer, list[Tariff]] = {}
@@ -85,10 +90,11 @@ class Meters:
         key = meter.name, meter.holder
         self.retired.pop(key, None)
         self.retired_ms.pop(key, None)
+        self.brief.pop(key, None)
         self.expired.pop(key, None)
         self.active[key] = meter
 
-    def on_holder_gone(self, key: MeterKey, now_ms: int) -> None:
+    def on_holder_gone(self, key: MeterKey, now_ms: int, *, is_brief: bool = False) -> None:
         """Retire or drop a meter. One that still has a hold to charge is only marked as `expired`."""
         meter = self.active.get(key)
         if meter is None:
@@ -100,8 +106,11 @@ class Meters:
         if meter.itemized:  # Only these holders send running totals, which they may repeat.
             self.retired[key] = meter
             self.retired_ms[key] = now_ms
+            # An estimate of tokens may yet be replaced by their actual number.
+            if is_brief and all(dimension == REQUESTS for dimension, _ in meter.revocable):
+                self.brief[key] = None
             if len(self.retired) > RETIRED_MAX:
-                self._drop_oldest()
+                self._drop(next(iter(self.brief or self.retired)))
 
     def drop_old(self, now_ms: int) -> None:
         """Drop a bounded number of the meters that were retired over `RETIRED_MS` ago."""
@@ -109,11 +118,23 @@ class Meters:
             oldest = next(iter(self.retired))
             if self.retired_ms[oldest] + RETIRED_MS > now_ms:
                 return
-            self._drop_oldest()
+            self._drop(oldest)
 
-    def _drop_oldest(self) -> None:
-        key, _ = self.retired.popitem(last=False)
-        del self.retired_ms[key]
+    def drop_brief(self, now_ms: int) -> None:
+        """Drop a bounded number of the `brief` meters that were retired over `BRIEF_MS` ago."""
+        for _ in range(min(len(self.brief), _DROPPED_MAX)):
+            oldest = next(iter(self.brief))
+            if self.retired_ms[oldest] + BRIEF_MS > now_ms:
+                break
+            self._drop(oldest)
+        self.active = compacted(self.active)
+        self.retired = compacted(self.retired)
+        self.retired_ms = compacted(self.retired_ms)
+        self.brief = compacted(self.brief)
+
+    def _drop(self, key: MeterKey) -> None:
+        del self.retired[key], self.retired_ms[key]
+        self.brief.pop(key, None)
 
     def extend_retention(self, gap_ms: int) -> None:
         """Keep the retired meters for longer by an outage, in which no limiter could report."""

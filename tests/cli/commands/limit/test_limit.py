@@ -165,3 +165,17 @@ def test_set_sends_concurrency_and_shows_slots_and_stopped_callers(fake_cluster,
     assert fake_cluster.only_request("SetLimit").limit == limit
     for part in ("3 of 4 calls in flight", "quota red, model large", "1 more"):
         assert part in text
+
+
+def test_limit_for_each_agent_is_set_listed_explained_and_deleted(cli, replica):
+    cli("quota set customer")
+    key = "--quota customer --each-agent"
+    assert "crm for each agent of customer" in cli(f"limit set crm requests=1/day {key}").stdout
+    with replica.rate_limiter("crm", agent_id="acme", agent_type="customer").acquire():
+        pass
+    assert cli("limit list").stdout.count("crm") == 1
+    assert "least left" in cli(f"limit show crm {key}").stdout
+    assert "(agent acme," in cli("limit explain crm --quota customer --agent acme").stdout
+    assert "admitted now" in cli("limit explain crm --quota customer --agent bolt").stdout
+    cli(f"limit delete crm {key}")
+    assert "no rate limits" in cli("limit list").stdout

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftalloc.core.model.rejections.codes import (
+    CALLER_AGENT,
     COST_EXCEEDS_BURST,
     HOLDER,
     NO_RATE_GRANTED,
@@ -71,14 +72,19 @@ SPECS: Final = (
     RejectionSpec(
         code=THROTTLE_FULL,
         category="RESOURCE_EXHAUSTED",
-        meaning="There are too many rate limits, or too many limiters and permits on one provider.",
+        meaning="There are too many rate limits, or too many limiters, permits or agents with buckets on one provider.",
         message="cannot add a rate limit for {subject}: the cluster already has {limit}",
-        remedy="delete unused limits, or limit a quota instead of each of its agents",
+        remedy="delete unused limits, or set one for all agents of a quota with `--each-agent`",
         variants=(
             Variant(
                 HOLDER,
                 "{subject} already has {limit} active limiters and recent permits",
                 "retry in a few seconds, and share one limiter among many calls",
+            ),
+            Variant(
+                CALLER_AGENT,
+                "{subject} already has buckets for {limit} agents",
+                "retry once idle agents' buckets have refilled, and use stable agent IDs",
             ),
         ),
     ),

@@ -1,0 +1,52 @@
+"""A process whose agents call as fast as their limit allows.
+
+Usage: python customer_agents.py CLUSTER_DIRECTORY AGENT_ID=CALLERS...
+
+It prints "ready", and runs from the first line of input to the second. It then prints each agent's times of
+admission as JSON, on the system's monotonic clock.
+"""
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+
+from raftalloc import ResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
+
+
+async def call_repeatedly(limiter, times):
+    while True:
+        async with limiter.acquire():
+            times.append(asyncio.get_running_loop().time())
+
+
+async def main(directory, *agents):
+    cluster = LocalCluster.find(Path(directory))
+    callers = dict(each.split("=") for each in agents)
+    times = {agent_id: [] for agent_id in callers}
+    async with ResourceManager(
+        endpoints=cluster.endpoints, tls=cluster.tls, timeout=120
+    ) as manager:
+        await manager.list_rate_limits()
+        print("ready", flush=True)
+        await asyncio.to_thread(sys.stdin.readline)
+        async with asyncio.TaskGroup() as group:
+            tasks = [
+                group.create_task(
+                    call_repeatedly(
+                        manager.rate_limiter("crm", agent_id=agent_id, agent_type="customer"),
+                        times[agent_id],
+                    )
+                )
+                for agent_id, count in callers.items()
+                for _ in range(int(count))
+            ]
+            await asyncio.to_thread(sys.stdin.readline)
+            for task in tasks:
+                task.cancel()
+    print(json.dumps(times), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

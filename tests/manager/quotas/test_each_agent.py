@@ -1,0 +1,80 @@
+"""Rate limits for each agent, through the managers and the set-up file. Daily rates keep refill out of the counts."""
+
+import pytest
+
+from raftalloc import ConfigError, InvalidRequest, RateLimited, Rejected, SyncResourceManager
+from raftalloc.server.servicers.writer import Writer
+from raftalloc.server.wiring import components
+
+EACH = {"quota": "customer", "each_agent": True}
+SETUP = """
+quotas: {customer: {}}
+rate_limits:
+  search: {each_agent: {requests: 1/day}}
+  maps:
+    quotas:
+      customer: {requests: 3/day, each_agent: {requests: 2/day}}
+"""
+
+
+@pytest.fixture
+def manager(embedded):
+    with embedded().sync as manager:
+        manager.set_quota("customer", {})
+        yield manager
+
+
+def admitted(manager, name, agent_id):
+    limiter = manager.rate_limiter(name, agent_id=agent_id, agent_type="customer")
+    for count in range(9):
+        try:
+            with limiter.acquire(timeout=0):
+                pass
+        except RateLimited:
+            return count
+    raise AssertionError("no limit applies")
+
+
+def test_limit_is_set_read_and_deleted_apart_from_the_quotas_own(manager):
+    manager.set_rate_limit("crm", requests="9/day", quota="customer")
+    assert manager.set_rate_limit("crm", requests="2/day", **EACH).each_agent
+    assert [admitted(manager, "crm", name) for name in ("acme", "bolt")] == [2, 2]
+    assert manager.get_rate_limit("crm", **EACH).buckets[0].rate == "2/day"
+    assert [each.each_agent for each in manager.list_rate_limits()] == [True, False]
+
+    manager.delete_rate_limit("crm", **EACH)
+    assert [each.each_agent for each in manager.list_rate_limits()] == [False]
+
+
+@pytest.mark.parametrize("options", [{"each_agent": True, "agent_id": "a"}, {"each_agent": "yes"}])
+def test_bad_option_is_named(manager, options):
+    with pytest.raises(InvalidRequest, match="each_agent"):
+        manager.set_rate_limit("crm", requests="1/s", **options)
+
+
+def test_setup_file_declares_and_exports_it(manager, tmp_path):
+    (tmp_path / "setup.yaml").write_text(SETUP)
+    manager.apply_config(tmp_path / "setup.yaml")
+    assert [admitted(manager, "search", name) for name in ("acme", "bolt")] == [1, 1]
+    assert [admitted(manager, "maps", name) for name in ("acme", "bolt")] == [2, 1]
+    (tmp_path / "export.yaml").write_text(manager.export_config())
+    assert not manager.apply_config(tmp_path / "export.yaml")
+    assert not manager.apply_config(tmp_path / "setup.yaml")
+
+
+def test_setup_file_refuses_a_flag_in_place_of_the_table(manager, tmp_path):
+    (tmp_path / "setup.yaml").write_text("rate_limits: {crm: {requests: 1/s, each_agent: true}}")
+    with pytest.raises(ConfigError, match="each_agent"):
+        manager.apply_config(tmp_path / "setup.yaml")
+
+
+def test_cluster_on_rules_8_refuses_it_with_the_remedy(tmp_path, monkeypatch):
+    monkeypatch.setattr(components, "RULES_VERSION", 8)
+    # An embedded replica would raise its rules by itself.
+    in_cluster = property(lambda _: False, lambda *_: None)
+    monkeypatch.setattr(Writer, "is_embedded", in_cluster, raising=False)
+    with (
+        SyncResourceManager(data_dir=str(tmp_path)) as manager,
+        pytest.raises(Rejected, match="raise-rules 9"),
+    ):
+        manager.set_rate_limit("crm", requests="1/s", each_agent=True)
