@@ -29,6 +29,7 @@ def _method_types() -> dict[str, Any]:
         fleet_pb2,
         quotas_pb2,
         reservations_pb2,
+        throttle_pb2,
         usage_pb2,
     )
 
@@ -40,6 +41,7 @@ def _method_types() -> dict[str, Any]:
         fleet_pb2,
         quotas_pb2,
         reservations_pb2,
+        throttle_pb2,
         usage_pb2,
     ):
         for service in module.DESCRIPTOR.services_by_name.values():

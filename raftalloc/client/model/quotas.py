@@ -200,7 +200,7 @@ def subtype_warnings(
         total = sum_kind_of(kind)
         if is_sum_kind(kind):
             uncovered = [each for each in unsummed if sum_kind_of(each) == kind]
-            remedy = "a sum leaves out Kubernetes resources, so set a limit on each subtype"
+            remedy = "a subtype that counts as a Kubernetes resource is in no sum, so set a limit on each"
         else:
             uncovered = [each for each in substitutes if each.startswith(f"{kind}.")]
             sum_helps = kind not in budgeted and not any(each in unsummed for each in uncovered)

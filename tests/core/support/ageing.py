@@ -68,6 +68,11 @@ class SteadyWork:
             node("fixed", cpu=8_000),
             provider(PROVIDER, api_quota=600_000),
             throttle.SetRateLimit(PROVIDER, "", limit),
+            *(
+                [throttle.SetRateLimit(PROVIDER, "each_agent:root", limit)]
+                if self.state.rules.each_agent_limits
+                else []
+            ),
             set_prices({"cpu": 1}, {PROVIDER: {"tokens": 1}}),
             set_quota(
                 "default",
