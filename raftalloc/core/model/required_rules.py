@@ -120,6 +120,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         commands.Drain: ("start_ms", "duration_ms"),
     },
     RULES_6: {costs.SetPrices: ("digest",), Allocate: ("terms.gpu_memory_mib", "terms.card_range")},
+    RULES_9: {throttle.SetRateLimit: ("spec.nested",)},
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 
