@@ -123,6 +123,7 @@ class LimiterState:
         self._sequence = 0
         self._is_in_line = False
         self._sent_at = -math.inf
+        self._report_from = -math.inf  # A prompt report is due one interval after this.
         self._overdue_at = math.inf
         self._pacer = Pacer()
         self.place = PlaceKeeper()
@@ -441,6 +442,9 @@ class LimiterState:
         self, sent: _TokenRequest, granted: Cost, max_cost: Cost, now: float
     ) -> None:
         """Decide when to report what became of a grant."""
+        if sent.head is not None and now - self._sent_at >= self._pacer.report_interval / 2:
+            # After a slow reply, a report would give the grant back before the waiter's next call could use it.
+            self._report_from = now
         has_stock = any(self._hold.stock)
         deferral = self._pacer.deferral(granted)
         if granted[0] == max_cost[0] and not self._hold.stock[0]:
@@ -606,7 +610,7 @@ class LimiterState:
         return rate_limited(f"the fallback rate is used up; {self._outage.error}", delay)
 
     def _report_soon(self) -> None:
-        self._report_at = min(self._report_at, self._sent_at + self._pacer.report_interval)
+        self._report_at = min(self._report_at, self._report_from + self._pacer.report_interval)
 
     def _next_request_at(self) -> float:
         if self._outstanding is not None:
@@ -668,6 +672,7 @@ class LimiterState:
             # A repeated result could be credited to a probe whose grant was lost.
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         self._sent_at, self._overdue_at = now, now + TOKEN_REQUEST_TIMEOUT_S
+        self._report_from = now
         self._pacer.record_request(now)
         self._report_at = now + self._pacer.report_interval if any(self._hold.stock) else math.inf
         return request
