@@ -27,7 +27,8 @@ MANAGERS: Final = 200
 OVERLOAD_SECONDS: Final = 30
 """Three times a call's default timeout."""
 _SHORTAGE: Final = "gpu"
-_BUSY_PROCESSES: Final = 3
+_BUSY_PROCESSES: Final = 2
+"""With much less of a core, the renewals alone saturate the replica, and it stops answering."""
 
 
 async def measure(directory: Path, tree: Path, managers: int, seconds: float) -> Results:
