@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.client.throttle.limiter import RateLimiter
+    from raftalloc.client.throttle.registry import LimiterRegistry
 
 _log = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ class RateLimitMixin(ManagerBase):
         """Get the limiter for calls to a provider.
 
         This does no I/O, and equal arguments share one limiter, so it can be called per request.
-        If the manager has not been used yet, a forked worker can use the limiter too. The limiter
+        Until the limiter has made a call, a forked worker can use it too. The limiter
         of a cluster can be pickled, as its manager can.
 
         Args:
@@ -60,15 +61,17 @@ class RateLimitMixin(ManagerBase):
         """
         identity = Identity(name, agent_id, agent_type, priority, workflow_id)
         if self._connection is None and not self._is_closed:
-            limiter = self._unbound_limiters.create(
-                identity, lambda: self._connect().background.limiters
-            )
+            limiter = self._unbound_limiters.create(identity, self._get_limiters)
         else:
-            # Holds are renewed like leases, and share their connection.
-            registry = self._connect().background.limiters
-            limiter = self._unbound_limiters.find(identity) or registry.limiter(identity)
+            registry = self._get_limiters()
+            unbound = self._unbound_limiters.find(identity)
+            limiter = unbound or registry.limiter(identity, self._get_limiters)
         limiter._recipe = _restore_limiter, (self, identity)
         return limiter
+
+    def _get_limiters(self) -> LimiterRegistry:
+        # Holds are renewed like leases, and share their connection.
+        return self._connect().background.limiters
 
     async def set_rate_limit(
         self,

@@ -43,8 +43,13 @@ class _Limiter:
         driver: Driver | None,
         find_driver: Callable[[str], Driver] | None = None,
         name: str = "",
+        *,
+        keeps_driver: bool = False,
     ) -> None:
-        """`find_driver` returns the driver for a model. `driver`, if known, is that for none."""
+        """`find_driver` returns the driver for a model. `driver`, if known, is that for none.
+
+        With `keeps_driver`, the first call without a model sets `driver`.
+        """
         if driver is not None:
             name = name or driver.state.caller.name
             find_driver = find_driver or (lambda _: driver)
@@ -52,6 +57,7 @@ class _Limiter:
         self._name = name
         self._find_driver = find_driver
         self._driver = driver
+        self._keeps_driver = keeps_driver
         self._recipe: tuple[Callable[..., Any], tuple[Any, ...]] | None = None
         """The call that creates an equal limiter in another process."""
 
@@ -80,6 +86,8 @@ class _Limiter:
 
     def _driver_for(self, model: str) -> Driver:
         if model == "":
+            if self._driver is None and self._keeps_driver:
+                self._driver = self._find_driver("")
             return self._driver or self._find_driver("")
         is_text = type(model) is str
         return self._find_driver(
@@ -223,7 +231,9 @@ class SyncRateLimiter(_Limiter):
     """A blocking `RateLimiter`. Any number of threads may share it."""
 
     def __init__(self, limiter: RateLimiter) -> None:
-        super().__init__(limiter._driver, limiter._find_driver, limiter._name)
+        super().__init__(
+            limiter._driver, limiter._find_driver, limiter._name, keeps_driver=limiter._keeps_driver
+        )
         self._recipe = SyncRateLimiter, (limiter,)
 
     def acquire(

@@ -98,18 +98,27 @@ class LimiterRegistry:
         self._limiters: weakref.WeakValueDictionary[Identity, RateLimiter] = (
             weakref.WeakValueDictionary()
         )
-        self._recent = functools.lru_cache(RECENT_MAX, typed=True)(self._find_main_driver)
         self.find_driver = functools.lru_cache(RECENT_MAX)(self._find_driver)
 
-    def limiter(self, identity: Identity) -> RateLimiter:
+    def limiter(
+        self, identity: Identity, get_registry: Callable[[], LimiterRegistry] | None = None
+    ) -> RateLimiter:
+        """Return a limiter that has no driver until its first call, and so does not prevent a fork.
+
+        That call uses the registry from `get_registry`, which is a new one in a forked child.
+        """
         try:
-            driver = self._recent(*identity)
+            _validate(*identity)
         except TypeError:  # An argument is unhashable; let validation name it.
-            driver = self._find_main_driver(*identity)
+            identity.to_proto()
         limiter = self._limiters.get(identity)
         if limiter is None:
-            find_driver = functools.partial(self.find_driver, identity)
-            limiter = self._limiters[identity] = RateLimiter(driver, find_driver, identity.name)
+
+            def find_driver(model: str) -> Driver:
+                return (get_registry() if get_registry else self).find_driver(identity, model)
+
+            limiter = RateLimiter(None, find_driver, identity.name, keeps_driver=True)
+            self._limiters[identity] = limiter
         return limiter
 
     def driver(self, caller: throttle_pb2.ThrottleCaller) -> Driver:
@@ -138,7 +147,6 @@ class LimiterRegistry:
 
     def forget_recent(self) -> None:
         """Keep only the drivers that have a limiter, a permit or unfinished work."""
-        self._recent.cache_clear()
         self.find_driver.cache_clear()
 
     @property
@@ -163,5 +171,7 @@ class LimiterRegistry:
     def _find_driver(self, identity: Identity, model: str) -> Driver:
         return self.driver(identity.to_proto(model))
 
-    def _find_main_driver(self, *arguments: Any) -> Driver:
-        return self._find_driver(Identity(*arguments), "")
+
+@functools.lru_cache(RECENT_MAX, typed=True)
+def _validate(*identity: Any) -> None:
+    Identity(*identity).to_proto()

@@ -161,6 +161,23 @@ print(len(set(ids)))
     assert distinct_grants == "12"
 
 
+def test_unused_limiter_of_a_connected_manager_works_on_both_sides_of_a_fork(run_program):
+    outcomes = run_program("""
+manager = SyncResourceManager(**OPTIONS)
+manager.set_rate_limit("api", requests="600/min")
+limiter = manager.rate_limiter("api")
+
+def job(_):
+    with manager.acquire(cpu=1, wait=True), limiter.acquire():
+        return "served"
+
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    print(*pool.map(job, [0]))
+print(job(0))
+""")
+    assert outcomes.split() == ["served", "served"]
+
+
 def test_client_taken_before_a_fork_works_only_in_the_parent(run_program):
     printed = run_program("""
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest

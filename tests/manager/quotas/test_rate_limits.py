@@ -241,13 +241,14 @@ def test_waiter_fails_when_the_cluster_ends_the_allocation(manager, name):
 
 def test_limiters_are_shared_and_idle_ones_are_collected(manager):
     get = manager.asynchronous.rate_limiter
-    kept, dropped = get("kept"), weakref.ref(get("dropped")._driver)
+    kept, dropped = get("kept"), weakref.ref(get("dropped")._driver_for(""))
+    driver = weakref.ref(kept._driver_for(""))
     assert get("kept") is kept
     for number in range(RECENT_MAX):
-        get("other", agent_id=str(number))
+        get("other", agent_id=str(number))._driver_for("")
     gc.collect()
     assert dropped() is None
-    assert get("kept")._driver is kept._driver
+    assert get("kept")._driver_for("") is driver()
 
 
 def test_limiter_does_not_reopen_the_manager(embedded):
