@@ -1,4 +1,4 @@
-"""Explain the rejections of an embedded replica that opened only because no cluster was found.
+"""Explain the errors of an embedded replica that opened only because no cluster was found.
 
 A program that runs as another user, as under systemd, does not find its author's cluster. The usual
 remedy would then be to register something that the author has already registered.
@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.errors import Rejected
+from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.kinds import is_unregistered_kind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,11 +24,17 @@ ADVICE: Final = (
     "cluster, set RAFTALLOC_ENDPOINTS, pass its config_path, or run `raftalloc connect` as this user"
 )
 _MISSING_SETUP: Final = (
+    "UNKNOWN_BINDING",
+    "UNKNOWN_BUDGET",
+    "UNKNOWN_DELEGATION",
     "UNKNOWN_KIND",
     "UNKNOWN_NODE",
     "UNKNOWN_POOL",
     "UNKNOWN_QUOTA",
     "UNKNOWN_RATE_LIMIT",
+    "UNKNOWN_RESERVATION",
+    "UNKNOWN_ROLE",
+    "UNKNOWN_TRIGGER",
     "UNSATISFIABLE",
 )
 
@@ -40,7 +47,7 @@ def add_advice(error: Rejected) -> None:
 
 
 class AdvisingTransport:
-    """A `Transport` that adds the advice to the rejections of `inner`."""
+    """A `Transport` that adds the advice to the errors of `inner`."""
 
     def __init__(self, inner: Transport) -> None:
         self._inner = inner
@@ -64,6 +71,10 @@ class AdvisingTransport:
         except Rejected as error:
             add_advice(error)
             raise
+        except InvalidRequest as error:
+            if not is_unregistered_kind(error):
+                raise
+            raise InvalidRequest(error.field, error.problem, f"{error.remedy}; {ADVICE}") from None
         for outcome in _outcomes(response):
             if outcome.HasField("rejected"):
                 outcome.rejected.remedy = _extend(outcome.rejected.code, outcome.rejected.remedy)

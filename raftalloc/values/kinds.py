@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, Final
 
 from raftalloc.core.model.quantities import BASE_KINDS, base_kind, is_valid_kind
 from raftalloc.core.model.quotas.periods import COST, TOKENS, is_billed_kind
@@ -13,6 +13,8 @@ from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword, fold, suggest
 from raftalloc.values.text import show
+
+_NOT_OFFERED: Final = "is not a valid resource kind, as no node or provider has offered it"
 
 
 def find_kind(name: object) -> str | None:
@@ -65,6 +67,11 @@ def _gpu_memory_hint(name: str) -> str:
     return "for GPU memory, request a size such as gpu=10Gi; otherwise " if is_meant else ""
 
 
+def is_unregistered_kind(error: InvalidRequest) -> bool:
+    """Return whether an error came from `check_registered`."""
+    return _NOT_OFFERED in error.problem
+
+
 def check_registered(kind: str, registered: Collection[str], field: str, hint: str = "") -> None:
     """Raise InvalidRequest for a custom kind that is not registered. `hint` ends the remedy."""
     if is_sum_kind(kind) and base_kind(kind) not in map(base_kind, registered):
@@ -72,7 +79,7 @@ def check_registered(kind: str, registered: Collection[str], field: str, hint: s
     if kind not in registered and is_custom_kind(kind):
         raise InvalidRequest(
             field,
-            f"{kind} is not a valid resource kind, as no node or provider has offered it",
+            f"{kind} {_NOT_OFFERED}",
             f"{_gpu_memory_hint(kind) or suggest(kind, (*BASE_KINDS, *registered))}"
             f"use one of {', '.join(BASE_KINDS)}, or add it "
             f"with `raftalloc node register NAME {kind}=AMOUNT` (and --provider if it is cluster-wide){hint}",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc import Rejected, ResourceRequest, SyncResourceManager
+from raftalloc import InvalidRequest, Rejected, ResourceRequest, SyncResourceManager
 from raftalloc.manager.missing_cluster import ADVICE
 
 REQUEST = ResourceRequest(agent_id="a", resources={"cpu": 1})
@@ -27,6 +27,36 @@ def test_traceback_has_the_advice_once(manager, name):
     with pytest.raises(Rejected) as caught:
         CALLS[name](manager)
     assert "".join(caught.value.__notes__).count(ADVICE) == 1
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda manager: manager.acquire({"geocode": 1}),
+        lambda manager: manager.acquire(geocode=1, wait=True, local=True),
+        lambda manager: manager.requires({"geocode": 1})(print)(),
+        lambda manager: manager.set_quota("team", {"geocode": 1}),
+        lambda manager: manager.allocate_many(
+            [ResourceRequest(agent_id="a", resources={"geocode": 1})], largest_first=True
+        ),
+    ],
+)
+def test_unregistered_kind_has_the_advice(manager, call):
+    with pytest.raises(InvalidRequest) as caught:
+        call(manager)
+    assert ADVICE in str(caught.value)
+
+
+def test_unknown_reservation_has_the_advice(manager):
+    with pytest.raises(Rejected) as caught:
+        manager.acquire(cpu=1, reservation="nightly")
+    assert ADVICE in caught.value.remedy
+
+
+def test_malformed_request_has_no_advice(manager):
+    with pytest.raises(InvalidRequest) as caught:
+        manager.acquire(cpu=1, lease_ttl=0.01)
+    assert ADVICE not in str(caught.value)
 
 
 def test_error_that_is_rebuilt_from_its_args_has_the_advice(manager):
