@@ -17,6 +17,7 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.gpu_memory import may_match
 from raftalloc.client.model.results import Refusal
 from raftalloc.core.model.quantities import format_quantity
+from raftalloc.core.model.resources.sum_kinds import amount_against, sum_kind_of
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ ENCLOSING_ID: Final = "enclosing_allocation"
 WARNING_DELAY_S: Final = 1.0
 _LOOKUP_TIMEOUT_S: Final = 10.0
 _NODES_PER_PAGE: Final = 100
+_COUNT: Final = ""
+"""In place of a kind, the number of allocations."""
 _BLOCKS: Final[ContextVar[tuple[weakref.ref[AllocationTracker], ...]]] = ContextVar(
     "raftalloc_blocks", default=()
 )
@@ -93,29 +96,38 @@ async def name_deadlock(
     with suppress(RaftallocError, TimeoutError):  # The plain rejection is still right.
         async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
             parents = await find_allocations(client, tokens)
+            if deadlock := _name_quota_deadlock(request, refusal, parents):
+                return deadlock
             for kind in sorted(request.resources):
                 holders = [each for each in parents if kind in each.resources]
-                if holders and (
-                    _exceeds_quota(request, kind, holders, refusal.numbers)
-                    or await _exceeds_capacity(client, request, kind, holders)
-                ):
-                    return _describe(refusal, kind, holders)
+                if holders and await _exceeds_capacity(client, request, kind, holders):
+                    return _describe(refusal, kind, holders[-1])
     return None
 
 
-def _exceeds_quota(
+def _name_quota_deadlock(
     request: allocator_pb2.AllocateRequest,
-    kind: str,
-    holders: Sequence[types_pb2.Allocation],
-    numbers: Mapping[str, int],
-) -> bool:
-    held = sum(
-        each.resources[kind]
-        for each in holders
+    refusal: Refusal,
+    parents: Sequence[types_pb2.Allocation],
+) -> Refusal | None:
+    """Reword a rejection by a limit on a kind, a sum or a count that `parents` alone fill."""
+    charged = [
+        each
+        for each in parents
         if each.agent_id == request.agent_id and request.agent_type in ("", each.agent_type)
-    )
-    asked = request.resources[kind] * members_needed(request)
-    return asked <= numbers.get(f"limit.{kind}", 0) < asked + held
+    ]
+    sums = filter(None, map(sum_kind_of, request.resources))
+    for kind in sorted({_COUNT, *request.resources, *sums}):
+        holders = [each for each in charged if _amount(each.resources, kind)]
+        held = sum(_amount(each.resources, kind) for each in holders)
+        asked = _amount(request.resources, kind) * members_needed(request)
+        if asked <= refusal.numbers.get(f"limit.{kind}" if kind else "limit", 0) < asked + held:
+            return _describe(refusal, kind, holders[-1])
+    return None
+
+
+def _amount(resources: Mapping[str, int], kind: str) -> int:
+    return 1 if kind == _COUNT else amount_against(tuple(resources.items()), kind)
 
 
 async def _exceeds_capacity(
@@ -147,13 +159,18 @@ def members_needed(request: allocator_pb2.AllocateRequest) -> int:
     return request.terms.gang_min or max(request.count, 1)
 
 
-def _describe(refusal: Refusal, kind: str, holders: Sequence[types_pb2.Allocation]) -> Refusal:
-    parent = holders[-1]
+def _describe(refusal: Refusal, kind: str, parent: types_pb2.Allocation) -> Refusal:
+    if kind == _COUNT:
+        needed, held = "a place under the limit on allocations", parent.agent_id
+        remedy = "give parents and children separate quotas, each with its own limit"
+    else:
+        amount = format_quantity(kind, _amount(parent.resources, kind))
+        needed, held = kind, f"{parent.agent_id}, {kind}={amount}"
+        remedy = f"use that {kind} without requesting it again, or hold less in the outer request"
     return replace(
         refusal,
-        message=f"deadlock: the request needs {kind} that its caller holds in the enclosing "
-        f"allocation {parent.id} ({parent.agent_id}, "
-        f"{kind}={format_quantity(kind, parent.resources[kind])})",
-        remedy=f"use that {kind} without requesting it again, or hold less in the outer request",
+        message=f"deadlock: the request needs {needed} that its caller holds in the enclosing "
+        f"allocation {parent.id} ({held})",
+        remedy=remedy,
         numbers={**refusal.numbers, ENCLOSING_ID: parent.id},
     )

@@ -20,6 +20,7 @@ from raftalloc.core.model.events.queue import Queued
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.model.resources.sum_kinds import amount_against
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.quota.checks import check_agent_limits
@@ -49,6 +50,7 @@ class ScarceKind(NamedTuple):
         suppliers: The bytes of `supplier_rows`, or empty for the whole fleet.
         models: The GPU models that count, or empty for all.
         rule: The quota's rule, as in `quota.checks`.
+        reservation_id: The reservation that is short instead, or 0.
     """
 
     kind: str
@@ -57,6 +59,7 @@ class ScarceKind(NamedTuple):
     suppliers: bytes = b""
     models: tuple[str, ...] = ()
     rule: str = ""
+    reservation_id: int = 0
 
     @property
     def supplier_rows(self) -> Column:
@@ -154,10 +157,10 @@ def _sum_by(groups: Column, amounts: Column) -> Column:
 
 
 def all_holders_wait(state: State, shortage: ScarceKind) -> bool:
-    """Return whether a kind has holders, and each has a pending request for more of it."""
+    """Return whether a kind or a count has holders, and each has a pending request for more of it."""
     work.spend(scan_cost(state))
     rows, _ = _holdings(state, shortage, view=None)
-    waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage.kind)]
+    waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
     holders = state.allocations.table.columns["agent"][rows]
     return bool(len(holders) and np.isin(holders, waiting).all())
 
@@ -176,18 +179,28 @@ def is_ordinary_wait(state: State, shortage: ScarceKind) -> bool:
     holders = dict.fromkeys(np.flatnonzero(np.bincount(columns["agent"][rows])).tolist())
     return any(
         is_default_agent(queued.agent_id) or _exceeds_agent_limit(state, queued)
-        for queued in _requests_for(state, shortage.kind)
+        for queued in _requests_for(state, shortage)
         if state.strings.find(queued.agent_id) in holders
     )
 
 
-def _requests_for(state: State, kind: str) -> Iterator[Queued]:
-    """Yield the oldest pending requests for a kind."""
+def _requests_for(state: State, shortage: ScarceKind) -> Iterator[Queued]:
+    """Yield the oldest pending requests that would add to a shortage."""
+    counted_rows = set() if shortage.kind else set(_subtree_rows(state, shortage.quota))
     oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
-    for pending in work.counted(oldest, 1):
+    for pending in work.counted(oldest, 2):
+        queued = pending.queued
+        if shortage.kind:
+            adds = amount_against(queued.demand, shortage.kind) > 0
+        else:
+            adds = state.quotas.charged_row(queued.agent_type) in counted_rows
         # The started members of an array do not wait for the others.
-        if not pending.started and kind in dict(pending.queued.demand):
-            yield pending.queued
+        if adds and not pending.started:
+            yield queued
+
+
+def _subtree_rows(state: State, quota: str) -> list[int]:
+    return list(map(state.quotas.row, Scope((quota,)).quota_names(state)))
 
 
 def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
@@ -212,8 +225,11 @@ def _holdings(state: State, shortage: ScarceKind, view: TenantView | None) -> tu
     amounts = _amounts(state, shortage)
     mask = amounts > 0
     if shortage.quota:
-        subtree = map(state.quotas.row, Scope((shortage.quota,)).quota_names(state))
-        mask &= np.isin(columns["quota"][used], list(subtree))
+        mask &= np.isin(columns["quota"][used], _subtree_rows(state, shortage.quota))
+    if shortage.reservation_id:
+        parts = work.counted(state.reservations.by_id.items(), 1)
+        ids = [part_id for part_id, part in parts if part.group_id == shortage.reservation_id]
+        mask &= np.isin(columns["reservation_id"][used], ids)
     if shortage.agent_id:
         mask &= columns["agent"][used] == state.strings.find(shortage.agent_id)
     if view is not None:

@@ -17,7 +17,7 @@ from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED
+from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED, RESERVATION_EXHAUSTED
 from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.query.explain import NO_DEVICE, NO_PROVIDER
 from raftalloc.core.query.holders import (
@@ -30,6 +30,7 @@ from raftalloc.core.query.holders import (
     largest_holders,
     scan_cost,
 )
+from raftalloc.core.quota.checks import AGENT, AGENT_ALLOCATIONS, COUNT_RULES
 from raftalloc.core.state.allocations.indexes import decode_labels
 
 if TYPE_CHECKING:
@@ -52,7 +53,13 @@ RECENT_MS: Final = 1_000
 RESULTS_MAX: Final = 1_024
 BATCH_ROWS_MAX: Final = 256
 """Rows of one batch that get holders, which bounds the size of its reply."""
-_SHORTAGE_CODES: Final = (NO_CAPACITY, NO_DEVICE, NO_PROVIDER, QUOTA_EXCEEDED)
+_SHORTAGE_CODES: Final = (
+    NO_CAPACITY,
+    NO_DEVICE,
+    NO_PROVIDER,
+    QUOTA_EXCEEDED,
+    RESERVATION_EXHAUSTED,
+)
 
 
 class _Result(NamedTuple):
@@ -153,23 +160,34 @@ def add_to_explanation(
     The explanation itself costs more than these scans.
     """
     requester = queued.agent_id
-    for blocker in (each for each in explanation.blockers if each.kind):
+    for blocker in (each for each in explanation.blockers if each.kind or each.rule in COUNT_RULES):
         shortage = ScarceKind(
             requested_kind(blocker.kind),
             quota=blocker.subject if blocker.code == QUOTA_EXCEEDED else "",
-            agent_id=requester if blocker.rule == "agent" else "",
+            agent_id=requester if blocker.rule in (AGENT, AGENT_ALLOCATIONS) else "",
+            reservation_id=int(blocker.subject) if blocker.code == RESERVATION_EXHAUSTED else 0,
         )
-        if not explanation.HasField("holders"):
+        if shortage.kind and not explanation.HasField("holders"):
             held = shortage if shortage.quota else fleet_shortage(state, queued, shortage.kind)
             explanation.holders.CopyFrom(scan_holders(state, held, requester, view))
         if blocker.code in _SHORTAGE_CODES and all_holders_wait(state, shortage):
-            explanation.possible_deadlock = explanation.possible_deadlock or (
-                f"possible deadlock: every agent that holds this {shortage.kind} is waiting for more; "
-                "unless these are separate jobs that share an agent ID, request both parts at once"
+            explanation.possible_deadlock = explanation.possible_deadlock or _describe_deadlock(
+                shortage
             )
             explanation.deadlock_unlikely = is_ordinary_wait(state, shortage)
             if not explanation.deadlock_unlikely:
                 return
+
+
+def _describe_deadlock(shortage: ScarceKind) -> str:
+    held = f"this {shortage.kind}" if shortage.kind else "one of these allocations"
+    remedy = "request both parts at once"
+    if shortage.quota:
+        remedy += ", or give parents and children separate quotas, each with its own limit"
+    return (
+        f"possible deadlock: every agent that holds {held} is waiting for more; "
+        f"unless these are separate jobs that share an agent ID, {remedy}"
+    )
 
 
 @lru_cache(maxsize=RESULTS_MAX)
