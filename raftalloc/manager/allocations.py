@@ -87,6 +87,9 @@ class AllocationMixin(ManagerBase):
 
         Call `acquire` for each block. Entering a released handle raises `InvalidRequest`.
 
+        Of the callers that share an `idempotency_key`, one gets the grant. If that caller dies, a
+        retry takes its grant or its place in the queue over, within three quarters of the lease.
+
         Example:
             async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer", local=True):
                 await train()
@@ -116,7 +119,7 @@ class AllocationMixin(ManagerBase):
 
         Raises:
             Rejected: The request was not granted in full, or `idempotency_key` belongs to an
-                allocation that has ended. Nothing is held.
+                allocation that has ended or that another caller is using (KEY_IN_USE). Nothing is held.
         """
         return PendingAllocation(self._acquire(build_message(resources, options), options))
 
@@ -212,7 +215,10 @@ class AllocationMixin(ManagerBase):
         )
 
     async def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[Allocation]:
-        """List an agent's live allocations, for example to resume them after a restart.
+        """Resume an agent's live allocations, as after a restart, or with `keep_alive=False` list them.
+
+        A resumed lease is renewed until its release, even if its agent dies or the handle is
+        dropped. Dropping such a handle logs a warning.
 
         Args:
             agent_id: The agent that holds the allocations.
@@ -223,7 +229,8 @@ class AllocationMixin(ManagerBase):
         """
         agent_id = check_name(agent_id, field="agent_id")
         session = self._connect().background
-        return await session.call(session.allocations_of(agent_id, keep_alive=keep_alive))
+        found = await session.call(session.allocations_of(agent_id, keep_alive=keep_alive))
+        return [hand_out(each) if each._starts_renewal else each for each in found]
 
     async def _acquire(
         self,

@@ -28,7 +28,15 @@ class _DropWarning:
     def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_exiting() or not self._allocation._releases_on_exit:
             return
-        if held := [each.message for each in self._allocation._trackers if each.is_held]:
+        held = [each.message for each in self._allocation._trackers if each.is_held]
+        if held and self._allocation._starts_renewal:
+            _log.warning(
+                "allocation %d is renewed by this manager, but its handle was dropped, so it stays held "
+                "even if its agent dies; to only list allocations, call allocations_of(%r, keep_alive=False)",
+                held[0].id,
+                held[0].agent_id,
+            )
+        elif held:
             _log.warning(
                 "allocation %s is still held, but its handle was dropped; to release it, call release() "
                 "on its entry in manager.allocations_of(%r), or close the manager that acquired it",
@@ -53,7 +61,7 @@ class _View(Allocation):
 
 
 def hand_out(
-    allocation: Allocation, on_notice: Callable[[Allocation], object] | None
+    allocation: Allocation, on_notice: Callable[[Allocation], object] | None = None
 ) -> Allocation:
     """Return the program's handle of a grant, which `on_notice` also receives. Call it on the program's loop."""
     view = _View(allocation, _DropWarning(allocation))

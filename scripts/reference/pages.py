@@ -186,6 +186,10 @@ def errors_page() -> Iterator[str]:
         ("Code", "gRPC status", "Meaning", "Remedy"),
         ((f"`{s.code}`", s.category, s.meaning, s.remedy) for s in specs.values()),
     )
+    yield (
+        "The Python client adds `KEY_IN_USE`, when `acquire` finds "
+        "[another caller with its idempotency key](clients.md#callers-that-share-a-key)."
+    )
     yield "## Membership rejections"
     yield table(
         ("Code", "gRPC status", "Meaning"),

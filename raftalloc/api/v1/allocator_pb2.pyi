@@ -303,6 +303,7 @@ class AllocateResponse(_message.Message):
     COLUMNS_FIELD_NUMBER: _builtins.int
     FOLLOW_ID_FIELD_NUMBER: _builtins.int
     WAITED_MS_FIELD_NUMBER: _builtins.int
+    SAME_CALLER_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     replayed: _builtins.bool
@@ -312,6 +313,10 @@ class AllocateResponse(_message.Message):
     waited_ms: _builtins.int
     """The time that the request spent in the queue before this reply. With the metadata
     `raftalloc-reply-wait`, the reply to a queued request waits briefly for its grant.
+    """
+    same_caller: _builtins.bool
+    """With `replayed`, whether the first attempt is known to have had the same
+    `Idempotency.caller_id`. Otherwise another caller may be using the request or its grant.
     """
     @_builtins.property
     def granted(self) -> Global___Granted: ...
@@ -334,10 +339,11 @@ class AllocateResponse(_message.Message):
         columns: Global___ApplyResponse | None = ...,
         follow_id: _builtins.int = ...,
         waited_ms: _builtins.int = ...,
+        same_caller: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "granted", b"granted", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "follow_id", b"follow_id", "granted", b"granted", "index", b"index", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected", "replayed", b"replayed", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "follow_id", b"follow_id", "granted", b"granted", "index", b"index", "outcome", b"outcome", "queued", b"queued", "rejected", b"rejected", "replayed", b"replayed", "same_caller", b"same_caller", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["granted", "queued", "rejected"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -780,7 +786,9 @@ class RenewRequest(_message.Message):
     """The additional duration to request. Rejected if a reservation needs the capacity."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
-        """Optional. Makes the call safe to retry."""
+        """Needed only with `extension_ms`, which a retry would add again. Other renewals are safe to
+        repeat without it. Use a new value for each renewal, because a replay extends nothing.
+        """
 
     def __init__(
         self,
@@ -805,8 +813,11 @@ class RenewResponse(_message.Message):
 
     ALLOCATION_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    replayed: _builtins.bool
+    """Whether an earlier call had the same `idempotency`, so that this one extended nothing."""
     @_builtins.property
     def allocation(self) -> _types_pb2.Allocation: ...
     def __init__(
@@ -814,10 +825,11 @@ class RenewResponse(_message.Message):
         *,
         allocation: _types_pb2.Allocation | None = ...,
         index: _builtins.int = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "index", b"index", "replayed", b"replayed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1325,7 +1337,9 @@ class RenewWaitRequest(_message.Message):
     """The agent that made the request."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
-        """Optional. Makes the call safe to retry."""
+        """Not needed, because the call is safe to repeat. A replay extends nothing, and fails like a new
+        call once the request has left the queue.
+        """
 
     @_builtins.property
     def requests(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
@@ -1355,8 +1369,11 @@ class RenewWaitResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     REJECTED_IDS_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    replayed: _builtins.bool
+    """Whether an earlier call had the same `idempotency`, so that this one extended nothing."""
     @_builtins.property
     def rejected_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The IDs in `requests` that were not renewed. Renewing one alone gives the reason."""
@@ -1366,10 +1383,11 @@ class RenewWaitResponse(_message.Message):
         *,
         index: _builtins.int = ...,
         rejected_ids: _abc.Iterable[_builtins.int] | None = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "rejected_ids", b"rejected_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "rejected_ids", b"rejected_ids", "replayed", b"replayed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1915,8 +1933,8 @@ class ExplainResponse(_message.Message):
     reservation_id: _builtins.int
     """The reservation that the request would draw from, or 0."""
     possible_deadlock: _builtins.str
-    """For a pending request, a warning with a remedy if every holder of a kind that blocks it also
-    waits for that kind. Otherwise empty.
+    """For a pending request, a warning with a remedy if every holder of a kind or an allocation count
+    that blocks it also waits for more. Otherwise empty.
     """
     deadlock_unlikely: _builtins.bool
     """Whether the wait that `possible_deadlock` describes has an ordinary explanation: a holder has a

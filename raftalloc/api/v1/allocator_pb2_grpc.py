@@ -186,7 +186,8 @@ class AllocatorServicer(object):
     def Renew(self, request, context):
         """Renews an allocation's lease and optionally extends its duration. The lease then expires
         `lease_ttl_ms` from now, but no later than the end of the duration, including any granted
-        `extension_ms`.
+        `extension_ms`. Repeating an `idempotency` value extends nothing, and fails like a new renewal
+        once the allocation has ended.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN),
         PERMISSION_DENIED (WRONG_OWNER).
@@ -262,7 +263,8 @@ class AllocatorServicer(object):
     def Cancel(self, request, context):
         """Cancels the pending members of a request. Members that were already granted are unaffected.
 
-        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
+        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER), FAILED_PRECONDITION (NOT_WAITING). After
+        NOT_WAITING, the request may have been granted, so look for its allocations and release them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,7 +64,8 @@ class AllocatorStub:
     Renew: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.RenewRequest, _allocator_pb2.RenewResponse]
     """Renews an allocation's lease and optionally extends its duration. The lease then expires
     `lease_ttl_ms` from now, but no later than the end of the duration, including any granted
-    `extension_ms`.
+    `extension_ms`. Repeating an `idempotency` value extends nothing, and fails like a new renewal
+    once the allocation has ended.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN),
     PERMISSION_DENIED (WRONG_OWNER).
@@ -112,7 +113,8 @@ class AllocatorStub:
     Cancel: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.CancelRequest, _allocator_pb2.CancelResponse]
     """Cancels the pending members of a request. Members that were already granted are unaffected.
 
-    Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
+    Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER), FAILED_PRECONDITION (NOT_WAITING). After
+    NOT_WAITING, the request may have been granted, so look for its allocations and release them.
     """
     RenewWait: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.RenewWaitRequest, _allocator_pb2.RenewWaitResponse]
     """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
@@ -169,7 +171,8 @@ class AllocatorAsyncStub(AllocatorStub):
     Renew: _aio.UnaryUnaryMultiCallable[_allocator_pb2.RenewRequest, _allocator_pb2.RenewResponse]  # type: ignore[assignment]
     """Renews an allocation's lease and optionally extends its duration. The lease then expires
     `lease_ttl_ms` from now, but no later than the end of the duration, including any granted
-    `extension_ms`.
+    `extension_ms`. Repeating an `idempotency` value extends nothing, and fails like a new renewal
+    once the allocation has ended.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN),
     PERMISSION_DENIED (WRONG_OWNER).
@@ -217,7 +220,8 @@ class AllocatorAsyncStub(AllocatorStub):
     Cancel: _aio.UnaryUnaryMultiCallable[_allocator_pb2.CancelRequest, _allocator_pb2.CancelResponse]  # type: ignore[assignment]
     """Cancels the pending members of a request. Members that were already granted are unaffected.
 
-    Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
+    Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER), FAILED_PRECONDITION (NOT_WAITING). After
+    NOT_WAITING, the request may have been granted, so look for its allocations and release them.
     """
     RenewWait: _aio.UnaryUnaryMultiCallable[_allocator_pb2.RenewWaitRequest, _allocator_pb2.RenewWaitResponse]  # type: ignore[assignment]
     """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
@@ -313,7 +317,8 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_allocator_pb2.RenewResponse, _abc.Awaitable[_allocator_pb2.RenewResponse]]:
         """Renews an allocation's lease and optionally extends its duration. The lease then expires
         `lease_ttl_ms` from now, but no later than the end of the duration, including any granted
-        `extension_ms`.
+        `extension_ms`. Repeating an `idempotency` value extends nothing, and fails like a new renewal
+        once the allocation has ended.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN),
         PERMISSION_DENIED (WRONG_OWNER).
@@ -403,7 +408,8 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_allocator_pb2.CancelResponse, _abc.Awaitable[_allocator_pb2.CancelResponse]]:
         """Cancels the pending members of a request. Members that were already granted are unaffected.
 
-        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
+        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER), FAILED_PRECONDITION (NOT_WAITING). After
+        NOT_WAITING, the request may have been granted, so look for its allocations and release them.
         """
 
     @_abc_1.abstractmethod

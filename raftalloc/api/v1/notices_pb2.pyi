@@ -48,7 +48,9 @@ class FollowRequest(_message.Message):
     SESSIONS_FIELD_NUMBER: _builtins.int
     FOLLOW_ID_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
-    """The longest wait, up to 30 minutes. Zero returns at once."""
+    """The longest wait, up to 30 minutes. Zero returns at once. Keep it below the idle timeout of any
+    proxy on the path, and give the call a deadline that is a few seconds longer.
+    """
     follow_id: _builtins.int
     """Returned in `AllocateResponse.follow_id` for each grant that was added. Use a new value for
     every attempt.
@@ -120,7 +122,9 @@ class WaitForGrantRequest(_message.Message):
     request_id: _builtins.int
     """The ID from `Queued`. An unknown ID counts as a request that has ended."""
     wait_ms: _builtins.int
-    """The longest wait, up to 30 minutes. Zero returns at once."""
+    """The longest wait, up to 30 minutes. Zero returns at once. Keep it below the idle timeout of any
+    proxy on the path, and give the call a deadline that is a few seconds longer.
+    """
     session: _builtins.int
     """Optional. An idempotency session whose open `Follow` call is to cover a grant of one member."""
     @_builtins.property
@@ -163,7 +167,9 @@ class WaitForGrantResponse(_message.Message):
     """The `follow_id` of the `Follow` call that now covers the allocation, or zero."""
     @_builtins.property
     def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]:
-        """The request's live allocations, in ID order."""
+        """The request's live allocations, in ID order. If there are none and `pending` is false, the
+        request has ended, and `Allocator.Get` gives the reason.
+        """
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitResult]:

@@ -61,7 +61,8 @@ class NoticesServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WaitForGrant(self, request, context):
-        """Waits until no member of a request is pending, and returns its live allocations.
+        """Waits until no member of a request is pending, and returns its live allocations. Ending the
+        call does not withdraw the request; Allocator.Cancel does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

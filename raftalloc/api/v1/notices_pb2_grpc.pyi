@@ -38,7 +38,9 @@ class NoticesStub:
     Follow: _grpc.UnaryUnaryMultiCallable[_notices_pb2.FollowRequest, _notices_pb2.FollowResponse]
     """Waits until an allocation ends, starts to migrate, or gets or loses a preemption notice."""
     WaitForGrant: _grpc.UnaryUnaryMultiCallable[_notices_pb2.WaitForGrantRequest, _notices_pb2.WaitForGrantResponse]
-    """Waits until no member of a request is pending, and returns its live allocations."""
+    """Waits until no member of a request is pending, and returns its live allocations. Ending the
+    call does not withdraw the request; Allocator.Cancel does.
+    """
 
 @_typing.type_check_only
 class NoticesAsyncStub(NoticesStub):
@@ -50,7 +52,9 @@ class NoticesAsyncStub(NoticesStub):
     Follow: _aio.UnaryUnaryMultiCallable[_notices_pb2.FollowRequest, _notices_pb2.FollowResponse]  # type: ignore[assignment]
     """Waits until an allocation ends, starts to migrate, or gets or loses a preemption notice."""
     WaitForGrant: _aio.UnaryUnaryMultiCallable[_notices_pb2.WaitForGrantRequest, _notices_pb2.WaitForGrantResponse]  # type: ignore[assignment]
-    """Waits until no member of a request is pending, and returns its live allocations."""
+    """Waits until no member of a request is pending, and returns its live allocations. Ending the
+    call does not withdraw the request; Allocator.Cancel does.
+    """
 
 class NoticesServicer(metaclass=_abc_1.ABCMeta):
     """Long polls for holders and queued requests. Each compares the current state with what the caller
@@ -71,6 +75,8 @@ class NoticesServicer(metaclass=_abc_1.ABCMeta):
         request: _notices_pb2.WaitForGrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_notices_pb2.WaitForGrantResponse, _abc.Awaitable[_notices_pb2.WaitForGrantResponse]]:
-        """Waits until no member of a request is pending, and returns its live allocations."""
+        """Waits until no member of a request is pending, and returns its live allocations. Ending the
+        call does not withdraw the request; Allocator.Cancel does.
+        """
 
 def add_NoticesServicer_to_server(servicer: NoticesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -636,6 +636,7 @@ class Idempotency(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
+    CALLER_ID_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """A session ID from Allocator.OpenSession. A session keeps the outcomes of its latest 4,096
     sequence numbers, except the acknowledged ones, until it is closed or idle for 10 minutes.
@@ -654,6 +655,11 @@ class Idempotency(_message.Message):
     rejected with KEY_EXPIRED. It has no effect before rules version 4, and servers before 0.4.0
     reject it, so set it after a response with the trailer `raftalloc-rules`.
     """
+    caller_id: _builtins.int
+    """Optional, with `key`, and read only by Allocator.Allocate. A random positive number that all
+    attempts of one caller share. It tells the caller's own retry from a duplicate delivery of its
+    work; see `AllocateResponse.same_caller`. Servers before 0.9.0 reject it.
+    """
     def __init__(
         self,
         *,
@@ -661,10 +667,11 @@ class Idempotency(_message.Message):
         sequence: _builtins.int = ...,
         key: _builtins.str = ...,
         acknowledged: _builtins.int = ...,
+        caller_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "key", b"key", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "caller_id", b"caller_id", "key", b"key", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

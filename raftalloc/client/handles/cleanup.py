@@ -50,6 +50,14 @@ class CleanupTasks:
             await asyncio.wait(self._tasks, timeout=timeout)
 
 
+def build_renew_request(allocation: types_pb2.Allocation) -> allocator_pb2.RenewRequest:
+    return allocator_pb2.RenewRequest(
+        allocation_id=allocation.id,
+        fencing_token=allocation.fencing_token,
+        agent_id=allocation.agent_id,
+    )
+
+
 def build_release_request(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
     return allocator_pb2.ReleaseRequest(
         allocation_id=allocation.id,

@@ -10,15 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+
+    from raftalloc.client.handles.ownership import Ownership
 
     Renewal = Callable[[allocator_pb2.RenewRequest, float], Awaitable[allocator_pb2.RenewResponse]]
 
@@ -45,25 +49,29 @@ class KeepAlive:
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None] = lambda: None,
+        ownership: Ownership | None = None,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
         `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
-        `on_unconfirmed` is called when the lease may have expired; renewal then continues.
+        `on_unconfirmed` is called when the lease may have expired; renewal then continues. With an
+        `ownership`, it is called when another caller may have taken the lease over, which is sooner.
         """
         if not allocation.lease_ttl_ms or allocation.id in self._renewals:
             return
         loop = asyncio.get_running_loop()
-        granted_at = loop.time()
+        granted_at = loop.time() if ownership is None else ownership.confirmed_at
 
         def start_task() -> None:
-            renewing = self._run(allocation, granted_at, on_renewal, on_loss, on_unconfirmed)
+            renewing = self._run(
+                allocation, granted_at, on_renewal, on_loss, on_unconfirmed, ownership
+            )
             task = loop.create_task(renewing, name=f"keep-alive-{allocation.id}")
             self._renewals[allocation.id] = task
             task.add_done_callback(lambda _: self._renewals.pop(allocation.id, None))
 
         interval_s = renewal_interval(allocation.lease_ttl_ms / 1000)
-        self._renewals[allocation.id] = loop.call_later(interval_s, start_task)
+        self._renewals[allocation.id] = loop.call_at(granted_at + interval_s, start_task)
 
     def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""
@@ -92,20 +100,24 @@ class KeepAlive:
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None],
+        ownership: Ownership | None,
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
         leave_trace()
         ttl_s = allocation.lease_ttl_ms / 1000
-        request = build_renew_request(allocation)
+        renew = partial(self._renew, build_renew_request(allocation), max(ttl_s, TIMEOUT_S_MIN))
+        silence_s_max = ttl_s if ownership is None else ownership.silence_s_max
         loop = asyncio.get_running_loop()
         sent_at = granted_at
-        expiry = loop.call_at(granted_at + ttl_s, on_unconfirmed)
+        expiry = loop.call_at(granted_at + silence_s_max, on_unconfirmed)
         try:
             while True:
                 await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
                 sent_at = loop.time()
                 try:
-                    response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
+                    response = await (
+                        ownership.renew(allocation.id, renew) if ownership else renew()
+                    )
                 except RaftallocError as error:
                     if not _is_transient(error):
                         _log.warning("allocation %d is lost: %s", allocation.id, error)
@@ -116,7 +128,7 @@ class KeepAlive:
                     )
                 else:
                     expiry.cancel()
-                    expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
+                    expiry = loop.call_at(sent_at + silence_s_max, on_unconfirmed)
                     on_renewal(response.allocation)
         finally:
             expiry.cancel()
@@ -133,12 +145,4 @@ def renewal_interval(ttl_s: float) -> float:
     interval = ttl_s / RENEWALS_PER_TTL
     return (
         interval if interval > 1.5 * PING_FREE_INTERVAL_S else min(interval, PING_FREE_INTERVAL_S)
-    )
-
-
-def build_renew_request(allocation: types_pb2.Allocation) -> allocator_pb2.RenewRequest:
-    return allocator_pb2.RenewRequest(
-        allocation_id=allocation.id,
-        fencing_token=allocation.fencing_token,
-        agent_id=allocation.agent_id,
     )

@@ -9,6 +9,7 @@ from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.ownership import Ownership
 
 GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", "LEASE_EXPIRED")
 
@@ -22,6 +23,19 @@ async def withdraw(client: Client, request_id: int, agent_id: str) -> int:
         if error.code not in GONE_CODES:
             raise
         return 0
+
+
+async def withdraw_own(
+    client: Client, queued: allocator_pb2.Queued, agent_id: str, ownership: Ownership | None
+) -> int:
+    """Like `withdraw`, but raise `Rejected` if another caller has taken the request over."""
+    if ownership is not None:
+        try:
+            await ownership.confirm_request(queued)
+        except Rejected as error:
+            if error.code not in GONE_CODES:
+                raise
+    return await withdraw(client, queued.request_id, agent_id)
 
 
 async def live_members(

@@ -32,6 +32,8 @@ class Receipt:
     is_unknown: bool = False
     sender: Sender | None = None
     """None if the caller sends the write itself."""
+    asked_for_hold: bool = False
+    """Whether the write let the leader hold its reply."""
     unpin: Callable[[], None] | None = None
     """Lets the cluster drop an outcome that was unknown."""
 

@@ -431,7 +431,8 @@ class AllocatorService(Service):
     ) -> allocator_pb2.CancelResponse:
         """Cancels the pending members of a request. Members that were already granted are unaffected.
 
-        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
+        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER), FAILED_PRECONDITION (NOT_WAITING). After
+        NOT_WAITING, the request may have been granted, so look for its allocations and release them.
         """
         return await self._caller.write(
             self._method("Cancel"),

@@ -35,6 +35,7 @@ from raftalloc.api.v1.allocator_pb2 import AllocationColumns
 from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.unique import distinct
+from raftalloc.core.decide.allocations import not_live_rejection
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED
@@ -113,7 +114,7 @@ def build_response(
 ) -> allocator_pb2.ApplyResponse:
     """Build the outcome of every row. `result` is None if no row was valid.
 
-    `state` is the current state. A retried renewal of an allocation that has since ended is left
+    `state` is the current state. A renewal of an allocation that ended later in the same entry is left
     without its allocation; see `incomplete_renewals`.
     """
     work.spend(BATCH_COST)
@@ -178,7 +179,7 @@ def _classify_outcomes(
 def incomplete_renewals(
     message: allocator_pb2.ApplyResponse, rows: ParsedBatch
 ) -> Iterator[tuple[allocator_pb2.RowOutcome, int]]:
-    """Yield (outcome, allocation id) for each retried renewal whose allocation has since ended.
+    """Yield (outcome, allocation id) for each renewal whose allocation ended later in the same entry.
 
     The caller fills these in from the event store. `rows.row_numbers` must be ascending.
     """
@@ -337,9 +338,12 @@ def _row_outcome(
     elif isinstance(command, Release):
         message.release.index = outcome.index
         message.release.replacement_id = _replacement(state, command)
+    elif outcome.replayed and not result.granted[offset]:
+        return _failed_row(row, rejection_to_error(not_live_rejection(state, outcome.subject)))
     else:
         message.renew.index = outcome.index
-        # One record, or none if this is a retry and the allocation has ended.
+        message.renew.replayed = outcome.replayed
+        # One record, or none if the allocation ended later in the same entry.
         for record in result.granted[offset]:
             message.renew.allocation.CopyFrom(responses.allocation_to_proto(record))
     return message

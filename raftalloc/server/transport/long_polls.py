@@ -37,6 +37,8 @@ class LongPolls:
         self._limit = limit
         self._closed_reason = closed_reason
         self._open: dict[End, None] = {}
+        self._held_replies: set[End] = set()
+        """These are also in `_open`, but have a count of their own, so that they displace no long poll."""
         self._ending: dict[End, None] = {}
         self._leadership: tuple[int, bool] | None = None
         self._timer: Timer | None = None
@@ -44,18 +46,18 @@ class LongPolls:
 
     @property
     def count(self) -> int:
-        return len(self._open)
+        return len(self._open) - len(self._held_replies)
 
     @contextmanager
-    def track(self, end: End) -> Iterator[None]:
-        """Count the block as a long poll. Raises Overloaded or Unavailable.
+    def track(self, end: End, *, is_held_reply: bool = False) -> Iterator[None]:
+        """Count the block as a long poll or a held reply. Raises Overloaded or Unavailable.
 
         If the caller must repeat the poll, `end` gets the error with which to interrupt the block.
         """
         self._check_leadership()
         if self._leadership is None:
             raise self._build_error()
-        if len(self._open) >= self._limit:
+        if (len(self._held_replies) if is_held_reply else self.count) >= self._limit:
             raise Overloaded(
                 f"this replica is at its limit of {self._limit} long polls; raise limits.watchers",
                 retry_after=RETRY_AFTER_SECONDS,
@@ -63,10 +65,13 @@ class LongPolls:
         if self._timer is None:
             self._timer = self._clock.call_later(LEADER_CHECK_SECONDS, self._on_timer)
         self._open[end] = None
+        if is_held_reply:
+            self._held_replies.add(end)
         try:
             yield
         finally:
             self._open.pop(end, None)
+            self._held_replies.discard(end)
             self._ending.pop(end, None)
 
     async def forward(self, start: Callable[[], Awaitable[Result]]) -> Result:
@@ -103,6 +108,7 @@ class LongPolls:
         if self._leadership != previous:
             self._ending.update(self._open)
             self._open.clear()
+            self._held_replies.clear()
             self._end_some()
 
     def _end_some(self) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from raftalloc import AllocationLost, InvalidRequest, Rejected, ResourceRequest
 from raftalloc.client.handles import nesting
+from raftalloc.client.handles.cleanup import build_release_request
 from tests.manager.fleet import list_allocations, register_fleet, until_pending
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
@@ -100,18 +101,19 @@ class TestReplay:
             manager.acquire(**options)
         assert raised.value.code == "ALREADY_ENDED"
 
+    @pytest.mark.slow
     def test_partly_ended_array_raises_and_holds_nothing(self, manager):
-        options = {"cpu": 1, "count": 2, "agent_id": "a", "idempotency_key": "task-1"}
-        manager.acquire(**options).members[1].release()
+        options = {"count": 2, "agent_id": "a", "idempotency_key": "task-1", "lease_ttl": 2}
+        _, second = submit(manager, resources={"cpu": 1}, **options).granted.allocations
+        manager.run(manager.client.allocator.release(build_release_request(second)))
         with pytest.raises(Rejected, match="already ended"):
-            manager.acquire(**options)
+            manager.acquire(cpu=1, **options)
         assert manager.allocations_of("a") == []
 
     @pytest.mark.slow
     def test_live_allocation_gets_a_fresh_lease(self, manager):
-        options = {"agent_id": "a", "idempotency_key": "task-1", "lease_ttl": "1h"}
+        options = {"agent_id": "a", "idempotency_key": "task-1", "lease_ttl": 3}
         (first,) = submit(manager, **options).granted.allocations
-        manager.run(asyncio.sleep(0.01))
         again = manager.acquire(cpu=4, **options)
         assert again.id == first.id
         assert again.expires_at.timestamp() * 1000 > first.expires_ms + 1

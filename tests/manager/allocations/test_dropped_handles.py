@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc import ResourceManager, SyncResourceManager
+from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
 from tests.doc_examples import code_blocks
 
 AGENT = "jupyter-7d9f8b6c5-x2k4q"
@@ -69,6 +69,42 @@ def test_released_or_lost_handle_is_dropped_silently(manager, warnings):
     manager.terminate(lost.id, reason="test")
     lost.wait_lost()
     del lost
+    assert not warnings()
+
+
+def submit(manager, **fields):
+    """Make an allocation that this manager does not renew."""
+    request = ResourceRequest(agent_id=AGENT, resources={"cpu": 1}, **fields)
+    manager.run(manager.client.allocator.allocate(request.to_message()))
+
+
+def test_dropped_listing_that_renews_a_lease_warns_once(manager, warnings):
+    submit(manager, lease_ttl="1h")
+    for _ in range(2):
+        manager.allocations_of(AGENT)
+    (warning,) = warnings()
+    assert "keep_alive=False" in warning
+
+
+def test_dropped_async_listing_warns(run, manager, warnings):
+    submit(manager, lease_ttl="1h")
+    run(manager.asynchronous.allocations_of(AGENT))
+    gc.collect()  # The test's loop refers to its result.
+    assert len(warnings()) == 1
+
+
+def test_listing_that_starts_no_renewal_is_dropped_silently(manager, warnings):
+    submit(manager)
+    with manager.acquire(cpu=1, agent_id=AGENT):
+        assert len(manager.allocations_of(AGENT)) == 2
+    submit(manager, lease_ttl="1h")
+    assert len(manager.allocations_of(AGENT, keep_alive=False)) == 2
+    assert not warnings()
+
+
+def test_resumed_handle_that_is_released_is_dropped_silently(manager, warnings):
+    submit(manager, lease_ttl="1h")
+    manager.allocations_of(AGENT)[0].release()
     assert not warnings()
 
 

@@ -188,10 +188,11 @@ def test_pool_at_zero_grows_for_gpu_memory(mixed, amount, constraints):
 
 
 def test_constraint_with_a_key_is_repeated_after_the_fleet_changes(mixed):
-    options = {"gpu": 1, "constraints": "gpu.memory_gb<12", "idempotency_key": "k"}
-    first = mixed.acquire(agent_id="a", **options)
+    options = {"constraints": "gpu.memory_gb<12", "idempotency_key": "k"}
+    request = ResourceRequest(agent_id="a", resources={"gpu": 1}, **options)
+    first = mixed.allocate_resources(request)
     declare(mixed, "new", "10", "Other")
-    assert mixed.acquire(agent_id="a", **options).id == first.id
+    assert mixed.allocate_resources(request).id == first.id
 
 
 @by_either
@@ -237,9 +238,10 @@ def test_invalid_size_names_the_field(mixed, mib, gpu):
 
 
 def test_size_with_a_key_is_repeated_after_the_fleet_changes(mixed):
-    first = mixed.acquire(gpu="10Gi", agent_id="a", idempotency_key="k")
+    request = ResourceRequest(agent_id="a", resources={"gpu": "10Gi"}, idempotency_key="k")
+    first = mixed.allocate_resources(request)
     declare(mixed, "new", "12", "Other")
-    assert mixed.acquire(gpu="10Gi", agent_id="a", idempotency_key="k").id == first.id
+    assert mixed.allocate_resources(request).id == first.id
 
 
 @by_either

@@ -8,11 +8,15 @@ import pytest
 
 from raftalloc import Priority
 from raftalloc.api.multiplex import REPLY_WAIT
+from raftalloc.api.v1 import access_pb2
+from raftalloc.client.handles.session import Session
 from raftalloc.client.handles.waiting import held_replies
 from raftalloc.client.handles.waiting.held_replies import FREE_CAPACITY_STREAK
+from raftalloc.manager.acquire_options import build_message
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.servicers import short_waits
 from tests.manager.fleet import list_allocations, until_pending
+from tests.server.auth.support import open_harness
 from tools.support.waiting import until
 
 REQUEST = {"cpu": 1, "wait": True, "lease_ttl": "1h", "agent_id": "crawl-7d9f8-x2k4q"}
@@ -180,3 +184,32 @@ def test_draw_after_a_hold_ends_with_its_reservation(with_one_core, calls):
         assert second.ends_at == first.ends_at == reservation.end_time
 
     with_one_core(scenario)
+
+
+@pytest.mark.parametrize("limit", ["principal", "replica"])
+def test_held_replies_leave_the_long_polls_to_other_waits(run, calls, caplog, limit):
+    async def scenario():
+        async with open_harness() as harness:
+            await harness.add_node("box", cpu=2_000)
+            if limit == "replica":
+                harness.replica._replica.dispatcher.long_polls._limit = 4
+            else:
+                limits = access_pb2.PrincipalLimits(principal="local", watchers=4)
+                await harness.admin.access.set_principal_limits(
+                    access_pb2.SetPrincipalLimitsRequest(limits=limits)
+                )
+            session = Session(harness.admin, timeout=60)
+            session._acquirer._accepts_held_replies = True
+
+            async def job(delay):
+                await asyncio.sleep(delay)
+                async with await session.acquire(build_message(None, REQUEST)):
+                    await asyncio.sleep(0.01)
+
+            for count in (4, 40):
+                await asyncio.gather(*(job(number / 1000) for number in range(count)))
+            await session.aclose()
+
+    run(scenario())
+    assert calls["held"] > 4
+    assert "long polls" not in caplog.text

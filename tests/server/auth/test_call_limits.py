@@ -9,8 +9,7 @@ import pytest
 from raftalloc.api.v1 import access_pb2, allocator_pb2, fleet_pb2, notices_pb2
 from raftalloc.client.batching.columns import pack
 from raftalloc.client.client import Client
-from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.errors import Overloaded
 from raftalloc.server.auth.call_limits import UPKEEP_METHODS, CallLimits
 from raftalloc.server.rpc import SERVICES

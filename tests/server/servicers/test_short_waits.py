@@ -154,7 +154,7 @@ def test_revoked_token_does_not_learn_of_its_grant(on_full_node):
 def test_shutdown_ends_the_hold_without_an_error(on_full_node):
     async def scenario(node):
         waiter = node.allocate()
-        await until(lambda: node.dispatcher.long_polls.count)
+        await until(lambda: node.dispatcher.long_polls._held_replies)
         node.dispatcher.close()
         assert (await waiter).queued.position == 1
 

@@ -8,8 +8,7 @@ import pytest
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
 from raftalloc.api.v1 import access_pb2, allocator_pb2, notices_pb2, usage_pb2
 from raftalloc.client.handles.access import issue_token
-from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.errors import Overloaded
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.rpc import Call

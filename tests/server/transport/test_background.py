@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, notices_pb2
-from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.config import Address
 from raftalloc.errors import InvalidRequest, Unavailable
 from raftalloc.server.rpc import Call

@@ -10,8 +10,7 @@ from raftalloc.api.ranks import CRITICAL, HIGH, LOW
 from raftalloc.api.v1 import access_pb2, notices_pb2, throttle_pb2
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.handles.access import issue_token
-from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.keepalive import build_renew_request
+from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected, Unauthenticated
 from raftalloc.runtime.system import SystemClock

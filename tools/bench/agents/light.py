@@ -26,7 +26,8 @@ from raftalloc.api.v1 import (
     throttle_pb2,
     types_pb2,
 )
-from raftalloc.client.handles.keepalive import build_renew_request, renewal_interval
+from raftalloc.client.handles.cleanup import build_renew_request
+from raftalloc.client.handles.keepalive import renewal_interval
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, SecureChannels
 from raftalloc.client.stubs.base import background_delay
 from raftalloc.config import load_connection

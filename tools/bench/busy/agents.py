@@ -28,8 +28,8 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2, notices_pb2, types_pb2
 from raftalloc.client.client import ATTEMPT_TIMEOUT_S
-from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.keepalive import build_renew_request, renewal_interval
+from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
+from raftalloc.client.handles.keepalive import renewal_interval
 from raftalloc.client.handles.monitor import FOLLOW_AFTER_S
 from raftalloc.client.handles.waiting.polls import LONG_POLL_MS
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, SecureChannels

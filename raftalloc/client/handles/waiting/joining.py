@@ -7,7 +7,7 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.waiting.held_replies import HeldReplies, may_hold_reply
 from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
@@ -37,6 +37,7 @@ class Submitter:
         )
         self._held_replies = HeldReplies()
         self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
+        self._caller_id = NewerField(types_pb2.Idempotency.CALLER_ID_FIELD_NUMBER)
 
     async def submit(
         self,
@@ -69,6 +70,7 @@ class Submitter:
     ) -> None:
         attempt = partial(self._attempt, request, receipt)
         with self._held_replies.joining() as reply_wait_ms:
+            receipt.asked_for_hold = bool(reply_wait_ms)
             await deadline.retry(partial(attempt, reply_wait_ms=reply_wait_ms))
         self._held_replies.record(receipt.response)
 
@@ -139,18 +141,23 @@ class Submitter:
         *,
         reply_wait_ms: int = 0,
     ) -> allocator_pb2.AllocateResponse:
-        """Send a request, without `renews_wait` to a server before 0.3.0."""
-        allocate = self._client.allocator.allocate
-        if request.renews_wait and self._renews_wait.is_supported:
+        """Send a request, without `renews_wait` to a server before 0.3.0 or `caller_id` before 0.9.0."""
+        while True:
+            if not self._renews_wait.is_supported:
+                request.renews_wait = False
+                reply_wait_ms = 0
+            if request.idempotency.caller_id and not self._caller_id.is_supported:
+                request.idempotency.caller_id = 0
             try:
-                return await allocate(
+                return await self._client.allocator.allocate(
                     request, timeout=timeout, _receipt=receipt, _reply_wait_ms=reply_wait_ms
                 )
             except InvalidRequest as error:
-                if not self._renews_wait.record_rejection(error):
+                can_omit = (request.renews_wait and self._renews_wait.record_rejection(error)) or (
+                    request.idempotency.caller_id and self._caller_id.record_rejection(error)
+                )
+                if not can_omit:
                     raise
-        request.renews_wait = False
-        return await allocate(request, timeout=timeout, _receipt=receipt)
 
 
 def _is_forgotten(receipt: Receipt) -> bool:

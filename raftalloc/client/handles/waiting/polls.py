@@ -54,11 +54,16 @@ class GrantPolls:
         self._waits: dict[int, _Wait] = {}
         self._ungrouped: set[int] = set()
         self._small_groups: set[_Group] = set()
+        self._merges = False
         self._grouping = NewerField(notices_pb2.WaitForGrantRequest.REQUEST_IDS_FIELD_NUMBER)
 
-    async def wait(self, request_id: int, *, urgent: bool) -> Members:
-        """Wait until no member is pending. Raises `UnknownMethod` if the server has no long polls."""
+    async def wait(self, request_id: int, *, urgent: bool, merges: bool = False) -> Members:
+        """Wait until no member is pending. Raises `UnknownMethod` if the server has no long polls.
+
+        With `merges`, the request shares a call with the small groups instead of adding one.
+        """
         if request_id not in self._waits:
+            self._merges |= merges
             self._waits[request_id] = _Wait(urgent)
             self._group_soon({request_id})
         wait = self._waits[request_id]
@@ -80,7 +85,8 @@ class GrantPolls:
         self._ungrouped |= request_ids
 
     def _start_groups(self) -> None:
-        if len(self._small_groups) >= SMALL_GROUPS_MAX:
+        if self._merges or len(self._small_groups) >= SMALL_GROUPS_MAX:
+            self._merges = False
             for group in list(self._small_groups):
                 self._ungrouped |= self._dissolve(group)
         # Neighbours in the queue tend to start together, and then share a response.
