@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from raftalloc.core.model.events import Queued
+from collections.abc import Sequence
+
+from raftalloc.core.model.events import Event, Queued
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.scheduler import feasibility
+from raftalloc.core.scheduler.backfill.own_limits import ROUTINE_EVENTS
 from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     choices_within_quota,
@@ -14,8 +17,10 @@ from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
 from raftalloc.core.state.root import State
 
 
-def check_idle_capacity(state: State) -> None:
+def check_idle_capacity(state: State, applied: Sequence[Event]) -> None:
     """Raise AssertionError for such a plan, unless an imminent end may free its quota."""
+    if all(isinstance(event, ROUTINE_EVENTS) for event in applied):
+        return  # A budget may have run low since the last review.
     soon_ms = state.now_ms + short_run_ms(state)
     windows = state.reservations.by_id.values()
     has_imminent_end = len(allocations_released_by(state, soon_ms)) or any(

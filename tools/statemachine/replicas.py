@@ -119,7 +119,7 @@ class Replicas:
             check_sum_limits(live, sums, entry, events)
             _check_plans_converge(events)
             check_dormant_searches(live)
-            check_idle_capacity(live)
+            check_idle_capacity(live, events)
             for key, card in _allocated_cards(live).items():
                 assert cards.get(key, card) == card, f"the card of {key} changed"
         if rules_version >= RULES_3:

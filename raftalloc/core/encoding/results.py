@@ -290,6 +290,18 @@ class ResultCollector:
         if len(outcomes.status):  # Empty if the run started only part of a job array.
             self._outcomes.append(outcomes)
 
+    def has_only(self, types: tuple[type, ...]) -> bool:
+        """Return whether every event so far has one of these types."""
+        for part in self._events:
+            if isinstance(part, list):
+                has_other = not all(isinstance(item.event, types) for item in part)
+            else:
+                allowed = bytes(EVENTS.type_ids[each] for each in types)
+                has_other = bool(bytes(part.rows.type_ids).translate(None, allowed))
+            if has_other:
+                return False
+        return True
+
     def events(self) -> Sequence[EventRecord]:
         """Return all events in order."""
         parts = self._events

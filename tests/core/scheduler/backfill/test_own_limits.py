@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.model.commands import HIGH, LOW, ApplyQuotas, SwitchRules
+from raftalloc.core import settle
+from raftalloc.core.model.commands import HIGH, LOW, ApplyQuotas, Renew, SwitchRules
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode
 from raftalloc.core.model.records import GRANTED, QUEUED, REJECTED
@@ -130,6 +131,21 @@ def test_hold_ends_once_only_a_quota_is_in_the_way(change):
     harness.submit(change)
     harness.release(held[0])
     assert harness.submit(job("bolt", priority=LOW)).status == GRANTED
+
+
+def test_renewals_review_no_plan_on_either_path(monkeypatch):
+    harness, _ = hold_for_large_request()
+    harness.submit(*[allocate("bolt", cpu=1, lease_ttl_ms=MINUTE)] * 8)
+    renewals = [
+        Renew(each.allocation_id, each.token, "bolt") for each in harness.live_grants()[-8:]
+    ]
+    reviews = []
+    monkeypatch.setattr(settle, "drop_unusable_starts", lambda _: reviews.append(1) or ())
+
+    assert harness.submit_at(harness.now_ms + 1, *renewals).status != REJECTED
+    assert not reviews
+    harness.submit(job("bolt"))
+    assert reviews
 
 
 def test_request_that_lacks_quota_and_then_capacity_is_protected():
