@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -52,9 +53,9 @@ class Takeover:
         self._poll_interval_s = min(ownership.silence_s_max / _POLLS_PER_WATCH, POLL_INTERVAL_S_MAX)
         self._index = 0
         """The log index up to which no caller has been seen to renew."""
-        self._expires_ms = 0
-        self._lease_started_at = math.inf
-        """One TTL before `_expires_ms`, on this process's clock."""
+        self._read_expires_ms = 0
+        """The lease's expiry at that index."""
+        self._clock_offset_s = 0.0
         self._silence_s = 0.0
         """The owner's silence. It leaves out outages, in which the owner could not renew."""
 
@@ -111,15 +112,26 @@ class Takeover:
         member, index = await self._find_member()
         if member is None:
             return None
-        # A renewal moves the expiry, unless an end cuts the lease short or a migration has lengthened it.
-        shows_renewals = member.expires_ms != member.ends_ms and not member.replaces_id
-        if not shows_renewals or member.expires_ms != self._expires_ms:
-            await self._read_events(member, index)
-        self._index = index
+        self._index = self._index or index
         if not member.expires_ms:  # Before rules version 3, a pending request has no lease.
             self._silence_s = 0.0
-        elif shows_renewals:
-            self._silence_s = max(self._silence_s, sent_at - self._lease_started_at)
+            return member
+        if not self._read_expires_ms:
+            self._clock_offset_s = await self._read_clock_offset(member, index)
+            self._read_expires_ms = member.expires_ms
+        # A renewal moves the expiry, unless an end cuts the lease short or a migration has lengthened it.
+        shows_renewals = member.expires_ms != member.ends_ms and not member.replaces_id
+        if shows_renewals:
+            lease_started_s = (member.expires_ms - member.lease_ttl_ms) / 1000
+            lease_age_s = sent_at + self._clock_offset_s - lease_started_s
+            self._silence_s = max(self._silence_s, lease_age_s)
+        if shows_renewals and member.expires_ms == self._read_expires_ms:
+            self._index = index
+        elif self._remaining_s > 0:
+            # A slow read must not let the lease expire. The claim reads the same events again.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._remaining_s):
+                    await self._check_events(member, index)
         return member
 
     async def _find_member(self) -> tuple[types_pb2.Allocation | None, int]:
@@ -135,17 +147,19 @@ class Takeover:
         page = await allocator.list(query)
         return next(iter(page.allocations), None), page.index
 
-    async def _read_events(self, member: types_pb2.Allocation, last_index: int) -> None:
-        """Tell a renewal from a grant or an outage, which also move the expiry."""
+    async def _read_clock_offset(self, member: types_pb2.Allocation, index: int) -> float:
+        """Return how far the cluster's clock is at least ahead of this process's."""
         observed_at = loop_time()
-        # The first read covers one entry, and only serves to learn the cluster's time.
-        first_index = self._index + 1 if self._index else last_index
-        renewals, now_ms = await read_renewals(self._client, member.id, first_index, last_index)
-        if renewals and self._index:
+        _, entry_ms = await read_renewals(self._client, member.id, index, index)
+        return entry_ms / 1000 - observed_at if entry_ms else -math.inf
+
+    async def _check_events(self, member: types_pb2.Allocation, last_index: int) -> None:
+        """Tell a renewal from a grant or an outage, which also move the expiry."""
+        renewals, _ = await read_renewals(self._client, member.id, self._index + 1, last_index)
+        if renewals:
             raise self._owner_is_alive()
-        age_ms = now_ms - (member.expires_ms - member.lease_ttl_ms) if now_ms else 0
-        self._lease_started_at = observed_at - age_ms / 1000
-        self._expires_ms = member.expires_ms
+        self._index = last_index
+        self._read_expires_ms = member.expires_ms
 
     async def _claim(self, member: types_pb2.Allocation) -> bool:
         """Renew the lease, and return whether it still exists. Raises `Rejected` if another caller was first."""
