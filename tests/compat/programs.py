@@ -59,6 +59,21 @@ def acquire_nested(manager):
         return held(manager)
 
 
+def acquire_duplicate_key(manager):
+    options = {**CORE, "idempotency_key": "run-7"}
+    with manager.acquire(**options), manager.acquire(**options):
+        return held(manager)
+
+
+def acquire_retry_after_death(manager):
+    request = ResourceRequest(
+        agent_id=AGENT, resources={"cpu": 1}, lease_ttl=4, idempotency_key="run-8"
+    )
+    first = manager.run(manager.client.allocator.allocate(request.to_message()))
+    with manager.acquire(request) as allocation:
+        return allocation.id == first.granted.allocations[0].id
+
+
 def held_in_block(manager, handle):
     with handle:
         return held(manager)

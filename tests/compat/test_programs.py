@@ -26,6 +26,7 @@ FORMS = {
     "acquire_handle": HELD_THEN_RELEASED,
     "acquire_request": HELD_THEN_RELEASED,
     "acquire_nested": "Rejected",
+    "acquire_duplicate_key": "Rejected",
     "acquire_reentered": HELD_THEN_RELEASED,
     "acquire_shared_with_thread": HELD_THEN_RELEASED,
     "acquire_reused": "InvalidRequest",
@@ -50,6 +51,7 @@ FORMS = {
     "requires_joblib": [0, 1, 4, 9],
 }
 HEAVY_FORMS = {
+    "acquire_retry_after_death": True,
     "requires_long_future": "in turn",
     "requires_future_without_wait": "Rejected",
     "requires_dask": [0, 1, 4, 9],
@@ -76,7 +78,8 @@ _REUSED_HANDLES = {
     "acquire_reused_async": ([1, 0], _RAN_UNHELD),
     "acquire_reused_unawaited": ("RuntimeError", "Python's own error gave no remedy"),
 }
-DIFFERENCES = {"0.7.0": _REUSED_HANDLES, "0.8.0": {}}
+_SHARED_KEYS = {"acquire_duplicate_key": (1, "two blocks ran on one grant")}
+DIFFERENCES = {"0.7.0": _REUSED_HANDLES | _SHARED_KEYS, "0.8.0": _SHARED_KEYS}
 """By release and program, the result in that release and its reason."""
 
 
