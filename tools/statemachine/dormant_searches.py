@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.preemption.policy import modes
-from raftalloc.core.preemption.search import outlasts_grace, plan_preemption
+from raftalloc.core.preemption.search import plan_preemption
+from raftalloc.core.preemption.search_order import outlasts_grace
 from raftalloc.core.state.root import State
 
 

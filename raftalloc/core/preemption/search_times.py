@@ -30,6 +30,7 @@ from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.scheduler.backfill.precedence import search_may_pass
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order.ageing import REVIEWS_PER_INTERVAL
+from raftalloc.core.state.caches import PossibleVictims
 from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
 from raftalloc.core.state.root import State
 
@@ -42,10 +43,10 @@ def repeat_ms(searched_ms: int, from_ms: int) -> int:
 
 def unprompted_search_ms(state: State, queued: Queued) -> int:
     """Return when a search that has just failed could succeed without any event, or 0 if never."""
-    possible = _possible_victims(state, queued)
-    if queued.terms.non_preempting or not possible.any():
+    possible = possible_victims(state, queued)
+    if queued.terms.non_preempting or not possible.exist:
         return 0
-    times = [*protection_ends(state, possible), *_commitment_changes(state, queued)]
+    times = [*possible.protection_ends, *_commitment_changes(state, queued)]
     return repeat_ms(state.now_ms, min(times)) if times else 0
 
 
@@ -65,7 +66,20 @@ def protection_ends(state: State, allocations: Mask) -> Iterator[int]:
         yield _next_period_ms(state, HOUR_MS)
 
 
-def _possible_victims(state: State, queued: Queued) -> Mask:
+def possible_victims(state: State, queued: Queued) -> PossibleVictims:
+    """Describe the allocations that a request might preempt."""
+    known = state.caches.possible_victims
+    grade = preemptor_grade(queued)
+    if grade not in known:
+        possible = _select_possible_victims(state, grade)
+        exist = bool(possible.any())
+        known[grade] = PossibleVictims(
+            exist, tuple(protection_ends(state, possible)) if exist else ()
+        )
+    return known[grade]
+
+
+def _select_possible_victims(state: State, grade: int) -> Mask:
     """Select a superset of the allocations that a request's policy could ever let it preempt."""
     possible: Mask = (column(state, "id") > 0) & (column(state, "protected") == 0)
     work.spend(10 + len(possible) // 100)
@@ -73,7 +87,7 @@ def _possible_victims(state: State, queued: Queued) -> Mask:
     if reclaim == RECLAIM_FAIR or (reclaim != NO_RECLAIM and state.quotas.lending.active):
         return possible
     rows = np.flatnonzero(possible)
-    possible[rows] = grades(state, rows) < preemptor_grade(queued)
+    possible[rows] = grades(state, rows) < grade
     return possible
 
 

@@ -5,7 +5,7 @@ The checks are a subset of those in `quota.checks`. All the buckets must be unde
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 
@@ -36,6 +36,9 @@ class QuotaScreen:
     """The screen for one quota. Valid only while the state is unchanged.
 
     Unless it `looks_ahead`, it selects only the options that are blocked for any duration.
+
+    Attributes:
+        by_agent_limit: After `select_blocked`, the options that a per-agent limit blocks on any GPU model.
     """
 
     def __init__(self, state: State, options: Options, row: int, *, looks_ahead: bool) -> None:
@@ -43,21 +46,26 @@ class QuotaScreen:
         self._options = options
         self._row = row
         self._looks_ahead = looks_ahead
+        self.by_agent_limit: Mask = np.zeros(len(options.slots), np.bool_)
 
     def select_blocked(self) -> tuple[Mask, Mask]:
         """Select the options that exceed a rule, first of any other kind and then of a GPU model."""
         state = self._state
-        by_kind = np.zeros(len(self._options.slots), np.bool_)
-        by_model = by_kind.copy()
+        by_model = np.zeros(len(self._options.slots), np.bool_)
         if self._row in state.quotas.soft:
-            return by_kind, by_model
-        for column, free in (*self._limits(), *self._borrowing_bounds(), *self._agent_limits()):
-            work.spend(10 + len(by_kind) // 100)
-            blocked = by_model if column in state.kinds.models else by_kind
-            blocked |= self._options.charged(column) > np.maximum(free, 0)
+            return by_model.copy(), by_model
+        self._mark_exceeding(self._agent_limits(), self.by_agent_limit, by_model)
+        by_kind = self.by_agent_limit.copy()
+        self._mark_exceeding((*self._limits(), *self._borrowing_bounds()), by_kind, by_model)
         if state.budgets.any_on([self._row]):
             by_kind |= self._exceed_budgets()
         return by_kind, by_model
+
+    def _mark_exceeding(self, bounds: Iterable[_Headroom], by_kind: Mask, by_model: Mask) -> None:
+        for column, free in bounds:
+            work.spend(10 + len(by_kind) // 100)
+            blocked = by_model if column in self._state.kinds.models else by_kind
+            blocked |= self._options.charged(column) > np.maximum(free, 0)
 
     def _limits(self) -> Iterator[_Headroom]:
         state = self._state

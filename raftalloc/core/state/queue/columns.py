@@ -7,6 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.events import Queued
 
 
 class OrderFields(NamedTuple):
@@ -25,6 +26,7 @@ class OrderFields(NamedTuple):
     level: Column
     behind: Column
     agent: Column
+    deadline_ms: Column
 
 
 class QueueColumns:
@@ -34,14 +36,21 @@ class QueueColumns:
         self.rows: dict[int, int] = {}
         self._table: Column = np.zeros((len(OrderFields._fields), 64), np.int64)
 
-    def put(
-        self, request_id: int, slot: int, queued_ms: int, level: int, behind: int, agent: int
-    ) -> None:
+    def put(self, queued: Queued, slot: int, queued_ms: int, level: int, agent: int) -> None:
         """Add or update a request."""
+        request_id = queued.request_id
         row = self.rows.setdefault(request_id, len(self.rows))
         if row == self._table.shape[1]:
             self._table = np.hstack([self._table, np.zeros_like(self._table)])
-        self._table[:, row] = request_id, slot, queued_ms, level, behind, agent
+        self._table[:, row] = (
+            request_id,
+            slot,
+            queued_ms,
+            level,
+            queued.behind,
+            agent,
+            queued.deadline_ms,
+        )
 
     def remove(self, request_id: int) -> None:
         """Remove a request, moving the last one into its place."""

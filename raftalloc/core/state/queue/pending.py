@@ -291,14 +291,8 @@ class Queue:
 
     def _index_order(self, pending: PendingRequest) -> None:
         """Write a request's sort keys to `columns`, replacing any that it had."""
-        queued = pending.queued
         self.columns.put(
-            queued.request_id,
-            pending.slot,
-            pending.queued_ms,
-            pending.level,
-            queued.behind,
-            pending.agent_number,
+            pending.queued, pending.slot, pending.queued_ms, pending.level, pending.agent_number
         )
 
     def _index_head(self, head: PendingRequest) -> None:

@@ -12,8 +12,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from zlib import crc32
 
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
+
+_AGENT_CELLS = 4_096
+
+
+def agent_cell(agent: str) -> int:
+    """Return an agent's index in `AgentUsageTracker.versions`. Several agents may share one."""
+    return crc32(agent.encode(errors="surrogatepass")) % _AGENT_CELLS
 
 
 @dataclass(slots=True)
@@ -34,15 +45,17 @@ class AgentUsageTracker:
             maintains it.
         by_agent: Usage by agent ID, then by (charged quota row, agent type). It is not summed into
             the ancestors.
+        versions: By `agent_cell`, a positive number that grows when an agent's usage or any limit changes.
     """
 
-    __slots__ = ("by_agent", "count_limits", "limits", "nested")
+    __slots__ = ("by_agent", "count_limits", "limits", "nested", "versions")
 
     def __init__(self) -> None:
         self.limits: dict[int, dict[int, int]] = {}
         self.count_limits: dict[int, int] = {}
         self.nested: dict[int, None] = {}
         self.by_agent: dict[str, dict[tuple[int, str], AgentUsage]] = {}
+        self.versions: Column = np.ones(_AGENT_CELLS, np.int64)
 
     @property
     def active(self) -> bool:
@@ -51,6 +64,7 @@ class AgentUsageTracker:
 
     def set_limits(self, row: int, limits: Mapping[int, int], count: int) -> None:
         """Replace a quota's per-agent limits. If none existed before, the caller must rebuild usage."""
+        self.versions += 1
         if limits:
             self.limits[row] = dict(limits)
         else:
@@ -72,6 +86,7 @@ class AgentUsageTracker:
         allocations: int = 0,
     ) -> None:
         """Add signed amounts to an agent's usage under a quota."""
+        self.versions[agent_cell(agent)] += 1
         usages = self.by_agent.setdefault(agent, {})
         usage = usages.setdefault((row, agent_type), AgentUsage())
         usage.allocations += allocations
