@@ -43,7 +43,7 @@ def _footprint(state: State, run: Run) -> Footprint:
     kinds = np.unique(inputs.kinds).tolist()
     names = [state.quotas.names[row] for row in np.unique(inputs.quotas).tolist()]
     quotas = [row for name in work.counted(names, 5) for row in bounded_quotas(state, name)[-1:]]
-    nodes = _possible_nodes(state, run, kinds)
+    nodes = _possible_nodes(state, run, kinds).nonzero()[0].tolist()
     totals = {kind: sum(inputs.amounts[inputs.kinds == kind].tolist()) for kind in kinds}
     return Footprint(kinds, nodes, len(inputs.quotas), quotas, None if run.is_gang else totals)
 

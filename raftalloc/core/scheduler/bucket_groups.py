@@ -42,6 +42,14 @@ def quota_paths(state: State, slots: Column) -> Column:
     return np.array(levels)
 
 
+def is_under_any(state: State, paths: Column, quota_rows: list[int]) -> Mask:
+    """Select the `quota_paths` that include one of these quotas."""
+    is_given = np.zeros(len(state.quotas.parents) + 1, np.bool_)
+    is_given[quota_rows] = True
+    selected: Mask = np.logical_or.reduce(is_given[paths])
+    return selected
+
+
 def selector_keys(state: State, slots: Column) -> Column:
     """Return numbers that are equal only for buckets that may use the same suppliers and cards."""
     keys = state.queue.buckets.selector[slots]

@@ -11,7 +11,7 @@ from raftalloc.core.model.events import READY, Promised
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.records import Blocker, BlockerSets, Change, Node
 from raftalloc.core.query import views
-from raftalloc.core.scheduler.backfill.planning import plan_starts_ahead
+from raftalloc.core.scheduler.backfill.planning import plan_all_lanes_ahead
 from raftalloc.core.state.root import State
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.quota_blockers import Rule, Tree
@@ -157,7 +157,7 @@ def _row(node: Node) -> Row:
 
 def meets_plans(state: State, request: Allocate) -> bool:
     """Return whether capacity is, or is about to be, kept for others. `verify` does not model that."""
-    events = plan_starts_ahead(state, to_queued(state, request, Origin()))
+    events = plan_all_lanes_ahead(state, to_queued(state, request, Origin()))
     return bool(state.planned_starts.by_id) or any(isinstance(each, Promised) for each in events)
 
 

@@ -17,41 +17,8 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.scheduler.backfill.heads import nearest_blocking_quotas
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
-from raftalloc.core.scheduler.bucket_groups import Selectors, quota_paths, selector_keys
+from raftalloc.core.scheduler.bucket_groups import Selectors, quota_paths
 from raftalloc.core.state.root import State
-
-SHAPES_MAX = 32
-"""In a queue with more shapes, only the requested kinds tell buckets apart."""
-
-
-def split_by_shape(state: State, slots: Column) -> tuple[list[Column], bool]:
-    """Group buckets by their *shape*: the kinds and suppliers, which do not depend on usage.
-
-    Also return whether the buckets of each group may use the same suppliers.
-    """
-    by_kinds = _split(slots, state.queue.buckets.kind_set[slots])
-    if not (state.pools.by_tenant or np.count_nonzero(state.queue.buckets.selector)):
-        return by_kinds, True
-    shapes: list[Column] = []
-    for group in by_kinds:
-        keys = selector_keys(state, group)
-        if len(shapes) + len(np.unique(keys)) > SHAPES_MAX:
-            return by_kinds, False
-        shapes += _split(group, keys)
-    return shapes, True
-
-
-def _split(slots: Column, keys: Column) -> list[Column]:
-    groups: list[Column] = []
-    while len(slots):
-        work.spend(5 + len(slots) // 100)
-        is_other = keys != keys[0]
-        if not np.count_nonzero(is_other):
-            return [*groups, slots]
-        groups.append(slots[~is_other])
-        slots = slots[is_other]
-        keys = keys[is_other]
-    return groups
 
 
 def number_lanes(state: State, groups: list[Column], *, merges_quotas: bool = False) -> Column:

@@ -45,14 +45,16 @@ def drop_infeasible_starts(state: State) -> Iterator[Event]:
 
 def drop_missed_starts(state: State) -> Iterator[Event]:
     """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
-    for request_id, planned in state.planned_starts.by_id.items():
+    plans = state.planned_starts
+    has_ranked_holds = overdue.has_ranked_holds(state)
+    if has_ranked_holds and state.now_ms < plans.first_missed_ms():
+        return  # The usual case, checked first because every command comes here.
+    for request_id, planned in plans.by_id.items():
         if planned.kind.ends_if_missed and planned.event.start_ms >= state.now_ms:
-            continue  # The usual case, checked first because every entry comes here.
+            continue
         pending = state.queue.requests[request_id]
         # A change of the queue settings can end a request's right to a hold.
-        is_disabled = planned.kind.expires and not (
-            overdue.has_ranked_holds(state) or may_hold(state, pending)
-        )
+        is_disabled = planned.kind.expires and not (has_ranked_holds or may_hold(state, pending))
         is_late = planned.missed_ms <= state.now_ms
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
         if is_disabled or is_missed:

@@ -67,6 +67,7 @@ class PlannedStarts:
         self.version = 0
         self.dropped_count = 0
         self._by_supplier: dict[str, dict[int, None]] = {}
+        self._first_missed = self.version, 0
 
     def add(self, event: Promised) -> None:
         """Add a plan, replacing the request's previous one."""
@@ -128,6 +129,14 @@ class PlannedStarts:
         del self._by_supplier[node_id][request_id]
         if not self._by_supplier[node_id]:
             del self._by_supplier[node_id]
+
+    def first_missed_ms(self) -> int:
+        """Return the earliest `missed_ms` of any plan, or 0 if there is none."""
+        version, missed_ms = self._first_missed
+        if version != self.version:
+            missed_ms = min((plan.missed_ms for plan in self.by_id.values()), default=0)
+            self._first_missed = self.version, missed_ms
+        return missed_ms
 
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""

@@ -13,7 +13,7 @@ risk. A `node_id` parameter can name any supplier. A template books a group for 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
@@ -435,7 +435,7 @@ class Reservations:
     def any_upcoming(self) -> bool:
         return self._upcoming_count > 0
 
-    def upcoming_suppliers(self) -> Iterable[str]:
+    def upcoming_suppliers(self) -> Collection[str]:
         """Return the IDs of the suppliers that have upcoming reservations."""
         return self._upcoming_by_supplier
 

@@ -123,8 +123,21 @@ class ShortageIndex:
         self._matrix_version = _OUTDATED
 
     def on_quotas_charged(self, rows: Iterable[int]) -> None:
-        self.profiles.mark_quotas(rows)
-        self._matrix_version = _OUTDATED
+        if self.profiles.mark_quotas(rows):
+            self._matrix_version = _OUTDATED
+
+    def on_suppliers_charged(self, state: State, rows: Iterable[int], change_count: int) -> None:
+        """Follow the latest changes to the matrix. The index stays current if they touch only ample nodes."""
+        version = state.fleet.matrix.version
+        was_current = self._matrix_version + change_count == version
+        if self.profiles.mark_rows(state, rows, change_count) and was_current:
+            for supply in self.profiles.stale:
+                if supply.teams and not self._is_ample(supply):
+                    return
+            self._matrix_version = version
+
+    def _is_ample(self, supply: Supply) -> bool:
+        return isinstance(supply, Nodes) and supply.is_ample(self.times_max)
 
     def on_charged(self, state: State, allocation_row: int, sign: int) -> None:
         for shortage in self._known.values():
@@ -271,9 +284,7 @@ class ShortageIndex:
             profiles.recount(state, others)
             fewest = np.minimum.reduce(profiles.times[profiles.parts[1:]])
             self.times_max = int(np.maximum.reduce(fewest * self._is_live))
-        nodes = [
-            each for each in stale if isinstance(each, Nodes) and not each.is_ample(self.times_max)
-        ]
+        nodes = [each for each in stale if isinstance(each, Nodes) and not self._is_ample(each)]
         if not (added or others or nodes):
             return []
         profiles.recount(state, nodes)
