@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import typing
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat, starmap
 from operator import attrgetter
 from typing import Any
@@ -66,6 +66,8 @@ class Field:
         widths = self.type.widths
         if not widths:
             return self.type.join([unpack_numbers(packed, count)], strings)
+        if packed == [0, *[b""] * len(widths)] and type(packed[0]) is int:
+            return [()] * count
         lengths = unpack_numbers(packed[0], count)
         items = sum(lengths)
         if len(packed) != 1 + len(widths) or min(lengths, default=0) < 0 or items > ITEMS_MAX:
@@ -80,12 +82,6 @@ class Field:
         """Decode a single value, skipping the general steps for the most frequent ones."""
         if not self.type.widths and type(packed) is int and INT64_MIN <= packed <= INT64_MAX:
             return self.type.join([[packed]], strings)[0]
-        if (
-            self.type.widths
-            and packed == [0, *[b""] * len(self.type.widths)]
-            and type(packed[0]) is int
-        ):
-            return ()
         return self.unpack(packed, strings, 1)[0]
 
     def is_default(self, values: Sequence[Any]) -> bool:
@@ -177,11 +173,30 @@ class Layout:
         excess = count - UNIFORM_RECORDS_MAX - len(strings)
         if excess > 0 and excess > len(pack(columns)):
             raise ValueError(f"the block is too short for {count} records")
+        if 0 < count < _BULK_BUILD_MIN and columns:
+            return self._unpack_few(columns, strings, count)
         values: list[list[Any]] = []
         for field, column in zip(self.fields, columns, strict=False):
             values.append(field.unpack(column, strings, count))
         values += [[field.default] * count for field in self.fields[len(columns) :]]
         return self.build(values, count)
+
+    def _unpack_few(
+        self, columns: Sequence[Any], strings: Sequence[str], count: int
+    ) -> list[Record]:
+        """Decode a few records. Most columns are constant or absent, and need no list."""
+        work.spend(len(columns) * count)
+        values: list[Iterable[Any]] = []
+        for field, hint, column in zip(self.fields, self._hints, columns):  # noqa: B905 - `strict` is slow
+            if type(column) is int and not field.type.widths:
+                is_number = hint is int and INT64_MIN <= column <= INT64_MAX
+                value = column if is_number else field.unpack_one(column, strings)
+                values.append(repeat(value, count))
+            elif hint is int:
+                values.append(unpack_numbers(column, count))
+            else:
+                values.append(field.unpack(column, strings, count))
+        return list(map(self.record_type, *values))
 
     def _unpack_one(self, columns: Sequence[Any], strings: Sequence[str]) -> Record:
         if not columns:

@@ -266,18 +266,18 @@ class ResultCollector:
 
     def emit(self, event: Event, cause: int, previous: Event | None = None) -> None:
         """Append one event, caused by the command at index `cause`."""
-        if not self._events or isinstance(self._events[-1], EventColumns):
-            self._events.append([])
-        last = self._events[-1]
-        assert isinstance(last, list), "the last part must be a list"
+        last = self._events[-1] if self._events else None
+        if not isinstance(last, list):
+            last = []
+            self._events.append(last)
         last.append(EventRecord(event, cause, previous))
 
     def add_outcome(self, outcome: Outcome) -> None:
         """Append the outcome of the next command."""
-        if not self._outcomes or isinstance(self._outcomes[-1], OutcomeColumns):
-            self._outcomes.append([])
-        last = self._outcomes[-1]
-        assert isinstance(last, list), "the last part must be a list"
+        last = self._outcomes[-1] if self._outcomes else None
+        if not isinstance(last, list):
+            last = []
+            self._outcomes.append(last)
         last.append(outcome)
 
     def emit_batch(self, events: EventColumns) -> None:

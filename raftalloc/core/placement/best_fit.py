@@ -27,7 +27,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import prefers_dedicated, ready_providers, shared_rows
 from raftalloc.core.placement.timeline import spare_table
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
+from raftalloc.core.state.fleet.node_search import CLOSED, best_node, bit
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
 from raftalloc.core.state.root import State
@@ -58,7 +58,12 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
     if number < 0:  # The table of filters is full.
         return None
     work.spend(5 + len(fleet.ids) // 100)
-    nodes = NodeArrays(
+    return best_node.run(
+        demand.node_kinds,
+        demand.node_amounts,
+        demand.gpu,
+        number,
+        end_ms or FOREVER_MS,
         fleet.is_ready[: len(fleet.ids)],
         _ALL_KINDS,
         fleet.filters.tiers,
@@ -67,11 +72,8 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
         np.ascontiguousarray(capacity.device_free),
         capacity.score,
         fleet.serial,
+        *spare,
     )
-    wanted = NodeDemand(demand.node_kinds, demand.node_amounts, demand.gpu, number)
-    end_ms = end_ms or FOREVER_MS
-    node, _ = best_node.run(wanted, end_ms, end_ms, nodes, spare)
-    return node
 
 
 def avoids_gpu_nodes(state: State, demand: Demand) -> bool:

@@ -44,7 +44,7 @@ def quota_paths(state: State, slots: Column) -> Column:
 
 def is_under_any(state: State, paths: Column, quota_rows: list[int]) -> Mask:
     """Select the `quota_paths` that include one of these quotas."""
-    is_given = np.zeros(len(state.quotas.parents) + 1, np.bool_)
+    is_given = np.zeros(max(len(state.quotas.parents), *quota_rows) + 2, np.bool_)
     is_given[quota_rows] = True
     selected: Mask = np.logical_or.reduce(is_given[paths])
     return selected

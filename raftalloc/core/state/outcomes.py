@@ -26,6 +26,8 @@ COLUMNS: Final = ("sequence", "index", "digest", "status", "subject", "count", "
 SEQUENCE: Final = COLUMNS.index("sequence")
 INDEX: Final = COLUMNS.index("index")
 _ROW: Final = Struct(f"<{len(COLUMNS)}q")
+_SEQUENCE: Final = Struct("<q")
+"""The first value of a row."""
 
 Rows = NDArray[np.int64]
 """Outcomes in a contiguous array of shape (outcomes, len(COLUMNS))."""
@@ -131,7 +133,7 @@ class SessionOutcomes:
         # The outcome of `max_sequence` is above the floor, so the searches below find a row.
         # Most calls evict at most one outcome, and an array would cost more than two reads.
         for position in range(2):
-            if self._row(position)[SEQUENCE] > floor:
+            if _SEQUENCE.unpack_from(self._buffer, position * _ROW.size)[0] > floor:
                 return position
         return int((self._sequences() > floor).argmax())
 

@@ -36,6 +36,7 @@ TOMBSTONE_MS = 86_400_000
 """How long an expired key is still recognized, so that a late retry is rejected instead of applied."""
 GAP_MS_MIN = 1_000
 """Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
+_NEVER_MS = 1 << 64
 SESSIONS_MAX = 16_384
 KEYS_MAX = 262_144
 """Maximum keys of one principal, including tombstones. New keys are then rejected, because evicting
@@ -166,16 +167,12 @@ class Sessions:
         A tombstone counts as used `TOMBSTONE_MS` after its key, which delays its expiry by that
         much.
         """
-        if not (self.sessions or self.keys or self.tombstones):
-            return 0
-        times = []
-        if self.sessions:
-            times.append(next(iter(self.sessions.values())).used_ms)
+        oldest_ms = next(iter(self.sessions.values())).used_ms if self.sessions else _NEVER_MS
         if self.keys:
-            times.append(next(iter(self.keys.values())).at_ms)
+            oldest_ms = min(oldest_ms, next(iter(self.keys.values())).at_ms)
         if self.tombstones:
-            times.append(next(iter(self.tombstones.values())) + TOMBSTONE_MS)
-        return min(times)
+            oldest_ms = min(oldest_ms, next(iter(self.tombstones.values())) + TOMBSTONE_MS)
+        return 0 if oldest_ms == _NEVER_MS else oldest_ms
 
     def keys_count(self) -> int:
         """Return the number of idempotency keys, including tombstones."""

@@ -6,6 +6,8 @@ Many buckets have the same requester, so each distinct requester is ranked once.
 
 from __future__ import annotations
 
+from collections import Counter
+
 import numpy as np
 
 from raftalloc.core import work
@@ -42,9 +44,12 @@ def share_ranks(state: State, slots: Column) -> Column | None:
     if len(requesters) <= 1:
         return None
     ranks = drf.dense_ranks(state, requesters)
-    if _may_have_turns(state):
-        turns = [team_turns.turn_of(state, requester) for requester in requesters]
-        keys = list(zip(ranks, turns, strict=True))
+    if max(ranks) + 1 < len(ranks) and _may_have_turns(state):  # Turns only break ties.
+        tied_counts = Counter(ranks)
+        keys = [
+            (rank, team_turns.turn_of(state, requester) if tied_counts[rank] > 1 else ())
+            for rank, requester in zip(ranks, requesters, strict=True)
+        ]
         rank_by_key = {key: rank for rank, key in enumerate(sorted(keys))}
         ranks = list(map(rank_by_key.__getitem__, keys))
     by_slot: Column = np.array(ranks)[indexes]

@@ -21,13 +21,17 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.columnar.hash_index import IntBuffer
-from raftalloc.core.columnar.jit import JitLoop, Octets
+from raftalloc.core.columnar.jit import JitLoop, Octets, OutputColumn
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
-from raftalloc.core.state.reservations.spare_capacity import NO_SPARE, SpareArrays
+from raftalloc.core.state.reservations.spare_capacity import SpareArrays
 
 CLOSED: Final = 255
 """The tier of a node that a filter rules out."""
+
+Table = Column
+ColumnMajorTable = Column
+TierTable = Octets
 
 
 class NodeDemand(NamedTuple):
@@ -202,12 +206,27 @@ NO_NODES: Final = NodeArrays(
 )
 """An empty fleet with the array types of a real one."""
 
+
+def find_best_node_in_arrays(
+    kinds: OutputColumn, amounts: OutputColumn, gpu: int, node_filter: int, end_ms: int,
+    schedulable: Mask, on_node: Mask, tiers: TierTable, excluded: Table,
+    free: ColumnMajorTable, device_free: Table, score: OutputColumn, serial: OutputColumn,
+    first: OutputColumn, counts: OutputColumn, rows: OutputColumn, times: OutputColumn,
+    spare_free: Table, spare_device_free: Table,
+) -> int:  # fmt: skip
+    """Take the fields of `NodeDemand`, `NodeArrays` and `SpareArrays`, and return the best node until `end_ms`.
+
+    numba checks the types of plain arrays several times faster than those of named tuples.
+    """
+    demand = NodeDemand(kinds, amounts, gpu, node_filter)
+    nodes = NodeArrays(schedulable, on_node, tiers, excluded, free, device_free, score, serial)
+    spare = SpareArrays(first, counts, rows, times, spare_free, spare_device_free)
+    node, _ = find_best_node(demand, end_ms, end_ms, nodes, spare)
+    return node
+
+
 best_node: Final = JitLoop(
-    find_best_node,
-    samples={
-        "NodeDemand": NodeDemand(_EMPTY, _EMPTY, 0, 0),
-        "NodeArrays": NO_NODES,
-        "SpareArrays": NO_SPARE,
-    },
+    find_best_node_in_arrays,
+    samples={"TierTable": NO_NODES.tiers, "Table": _MATRIX, "ColumnMajorTable": NO_NODES.free},
 )
 """`find_best_node` for the slow path."""

@@ -16,7 +16,7 @@ index of its last change, or 0 if it is implicit or unversioned.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import repeat
 from typing import TypeVar
 
@@ -120,6 +120,8 @@ class Quotas:
         self.needs_overrun_check = False
         self.version = 0
         self._rows: dict[str, int] = {}
+        self._chains: dict[int, tuple[int, ...]] = {}
+        self._bounded_chains: dict[int, tuple[int, ...]] = {}
         # By (row, kind): the positions of a quota and its ancestors in the flattened arrays.
         self._chain_offsets: dict[tuple[int, int], list[int]] = {}
         self._rebind_views()
@@ -145,11 +147,23 @@ class Quotas:
         row = self.row(name)
         return self.names[self.parents[row]] if row > 0 else ""
 
-    def chain(self, row: int) -> Iterator[int]:
-        """Yield a row and its ancestors, ending with the root."""
-        while row >= 0:
-            yield row
-            row = self.parents[row]
+    def chain(self, row: int) -> tuple[int, ...]:
+        """Return a row and its ancestors, ending with the root."""
+        chain = self._chains.get(row)
+        if chain is None:
+            chain = self._chains[row] = (row, *self.chain(self.parents[row])) if row >= 0 else ()
+        return chain
+
+    def bounded_chain(self, row: int) -> tuple[int, ...]:
+        """Return the part of `chain` that has a limit, or a spec, which may hold further rules."""
+        bounded = self._bounded_chains.get(row)
+        if bounded is None:
+            bounded = self._bounded_chains[row] = tuple(filter(self._is_bounded, self.chain(row)))
+        return bounded
+
+    def _is_bounded(self, row: int) -> bool:
+        # On a short row, `argmin` is much faster than `min`.
+        return row in self.specs or self.limit.item(row, self.limit[row].argmin()) < NO_LIMIT
 
     def in_subtree(self, row: int, ancestor: int) -> bool:
         """Return whether `row` is `ancestor` or one of its descendants."""
@@ -271,6 +285,7 @@ class Quotas:
 
     def set_limits(self, row: int, limits: Mapping[int, int]) -> None:
         """Replace a quota's limits. Omitted kinds are unlimited."""
+        self._bounded_chains.clear()
         self.limit[row] = NO_LIMIT
         for kind, amount in limits.items():
             self.limit[row, kind] = amount
@@ -281,6 +296,7 @@ class Quotas:
         """Replace a quota's spec. `to_columns` converts a vector to amounts by column."""
         if spec == self.specs.get(row, NO_QUOTA_SPEC):
             return
+        self._bounded_chains.clear()
         _set_or_remove(self.specs, row, spec, present=spec != NO_QUOTA_SPEC)
         _set_or_remove(self.soft, row, None, present=spec.soft)
         # The root, row 0, has no parent to take a share of.
@@ -468,15 +484,20 @@ class Quotas:
         """Create flat memoryviews of `used` and `held`, which are faster for scalar updates."""
         self._used_cells = self.used.reshape(-1).data
         self._held_cells = self.held.reshape(-1).data
+        self._forget_chains()
+
+    def _forget_chains(self) -> None:
+        self._chains.clear()
+        self._bounded_chains.clear()
         self._chain_offsets.clear()
 
     def _attach(self, row: int, parent: int) -> None:
-        self._chain_offsets.clear()
+        self._forget_chains()
         self.child_counts[parent] += 1
         self.child_rows.setdefault(parent, {})[row] = None
 
     def _detach(self, row: int, parent: int) -> None:
-        self._chain_offsets.clear()
+        self._forget_chains()
         self.child_counts[parent] -= 1
         del self.child_rows[parent][row]
         if not self.child_rows[parent]:

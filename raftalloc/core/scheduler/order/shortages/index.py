@@ -137,7 +137,7 @@ class ShortageIndex:
             self._matrix_version = version
 
     def _is_ample(self, supply: Supply) -> bool:
-        return isinstance(supply, Nodes) and supply.is_ample(self.times_max)
+        return type(supply) is Nodes and supply.is_ample(self.times_max)
 
     def on_charged(self, state: State, allocation_row: int, sign: int) -> None:
         for shortage in self._known.values():
@@ -278,13 +278,13 @@ class ShortageIndex:
         profiles = self.profiles
         profiles.mark_suppliers(state)
         stale = [supply for supply in profiles.stale if supply.teams]
-        others = [supply for supply in stale if not isinstance(supply, Nodes)]
+        others = [supply for supply in stale if type(supply) is not Nodes]
         if added or others:
             self._fit_arrays()
             profiles.recount(state, others)
             fewest = np.minimum.reduce(profiles.times[profiles.parts[1:]])
             self.times_max = int(np.maximum.reduce(fewest * self._is_live))
-        nodes = [each for each in stale if isinstance(each, Nodes) and not self._is_ample(each)]
+        nodes = [each for each in stale if type(each) is Nodes and not self._is_ample(each)]
         if not (added or others or nodes):
             return []
         profiles.recount(state, nodes)
