@@ -36,6 +36,7 @@ from tools.bench.observability import analytics, audit, telemetry, ui
 from tools.bench.peers.peer import PeerFailed
 from tools.bench.profiling import machine
 from tools.bench.registry import Bench, Context
+from tools.bench.replayed import recording, replayed
 from tools.bench.replica import (
     catchup,
     commands,
@@ -66,6 +67,7 @@ BENCHES: Final[dict[str, Bench]] = {
         floor,
         agents,
         busy,
+        replayed,
         semaphore,
         fleet,
         unary,
@@ -214,12 +216,13 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         choices=(
             *agents.CASES,
             *busy.CASES,
+            *recording.CASES,
             *semaphore.CASES,
             *quality.CASES,
             *stall_cases.CASES,
             *analytics.CASES,
         ),
-        help="run only this case of `agents`, `busy`, `semaphore`, `quality`, `stalls` or `analytics`; repeatable",
+        help="run only this case of a benchmark that has cases; repeatable",
     )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
     parser.add_argument("--runs", type=int, default=RUNS, help=f"runs per case (default {RUNS})")

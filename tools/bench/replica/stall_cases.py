@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+
+from tools.bench.replica import crowd_cases
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -58,18 +61,6 @@ async def _grant(
     return granted
 
 
-async def _release(probe: Probe, allocations: Sequence[Any]) -> None:
-    response = await probe.call(
-        "Allocator/Apply",
-        form=[0] * len(allocations),
-        agents=[each.agent_id for each in allocations],
-        agent=range(len(allocations)),
-        allocation_id=[each.id for each in allocations],
-        fencing_token=[each.fencing_token for each in allocations],
-    )
-    assert not response.others, "not all were released"
-
-
 async def _reserve(probe: Probe, count: int, cores: int, apart_ms: int) -> None:
     first_ms = (await probe.call("Usage/Utilization")).at_ms + 2 * HOUR_MS
     for n in range(count):
@@ -116,7 +107,7 @@ async def batch(probe: Probe, requests: int) -> None:
         status = await probe.call("Admin/Status", with_digest=True)
         assert status.invariants == "ok"
     async with probe.measure("release"):
-        await _release(probe, granted)
+        await probe.release(granted)
 
 
 async def drain(probe: Probe, nodes: int) -> None:
@@ -181,14 +172,14 @@ async def waiting(probe: Probe, shapes: int) -> None:
     async with probe.measure("enqueue"):
         responses = await _submit(probe, requests)
     async with probe.measure("one release"):
-        await _release(probe, holders[:1])
+        await probe.release(holders[:1])
     async with probe.measure("explain and list"):
         await probe.call("Allocator/Explain", request_id=responses[-1].queued.request_id)
         await probe.call("Queue/ListQueue")
     async with probe.measure("add a node"):
         await _add_nodes(probe, range(100, 101))
     async with probe.measure("20 releases"):
-        await _release(probe, holders[1:21])
+        await probe.release(holders[1:21])
     async with probe.measure("enable preemption"):
         await _enable_preemption(probe)
 
@@ -240,13 +231,13 @@ async def fleet(probe: Probe, nodes: int) -> None:
     plain = [_request(f"team{n % 10}_1", 4, memory=512 << n % 4, **LOW) for n in range(200)]
     full = await _grant(probe, plain * (nodes * 16 // len(plain)), 2000)
     for offset in (0, 10):
-        await _release(probe, full[offset::20])
+        await probe.release(full[offset::20])
     remaining = [each for offset in range(1, 10) for each in full[offset::10]]
 
     async def churn(operation: str, requests: list[dict[str, Any]]) -> None:
         async with probe.measure(operation):
             for _ in range(5):
-                await _release(probe, [remaining.pop() for _ in plain])
+                await probe.release([remaining.pop() for _ in plain])
                 await _submit(probe, requests, len(requests))
 
     await churn("plain", plain)
@@ -280,4 +271,9 @@ CASES: Final = {
     "gang": Case(gang, 640),
     "log": Case(log, 1_000_000),
     "fleet": Case(fleet, 10_000),
+    "crowd": Case(partial(crowd_cases.crowd, settings={}), 10_000),
+    "crowd_preemption": Case(partial(crowd_cases.crowd, settings=crowd_cases.PREEMPTION), 10_000),
+    "crowd_reclaim": Case(partial(crowd_cases.crowd, settings=crowd_cases.RECLAIM), 10_000),
+    "crowd_victims": Case(crowd_cases.preempting_crowd, 10_000),
+    "own_limits": Case(crowd_cases.own_limits, 1_000),
 }

@@ -16,13 +16,15 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.server.rpc import SERVICES
+from tools.bench.figures import Figures
 from tools.bench.profiling.stopwatch import pauses
 from tools.bench.registry import Bench, Context
+from tools.bench.replica.crowd_cases import TIME_OUT
 from tools.bench.replica.stall_cases import CASES, HEARTBEAT_TIMEOUT_MS
 from tools.bench.support.harness import BenchCluster
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Iterator
+    from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
     from pathlib import Path
 
 NAME: Final = "stalls"
@@ -74,6 +76,18 @@ class Caller:
                 await self.call(rpc, **fields)
 
         await asyncio.gather(*(work() for _ in range(concurrency)))
+
+    async def release(self, allocations: Sequence[Any]) -> None:
+        """Release allocations in one call."""
+        response = await self.call(
+            "Allocator/Apply",
+            form=[0] * len(allocations),
+            agents=[each.agent_id for each in allocations],
+            agent=range(len(allocations)),
+            allocation_id=[each.id for each in allocations],
+            fencing_token=[each.fencing_token for each in allocations],
+        )
+        assert not response.others, "not all were released"
 
 
 class Probe(Caller):
@@ -171,9 +185,20 @@ def _record(context: Context, name: str, small: Probe, large: Probe) -> Iterator
         yield f"{name} changed the term"
 
 
+def relate(figures: Figures) -> None:
+    """Compare the CPU time of a crowd's time-outs with and without victim searches."""
+    totals = f"{NAME}, total at full size"
+    for setting in "preemption", "reclaim":
+        figures.relate(
+            f"CPU as {TIME_OUT}, with {setting} / without",
+            (totals, f"crowd_{setting}: {TIME_OUT}"),
+            [(totals, f"crowd: {TIME_OUT}", 1)],
+        )
+
+
 BENCH: Final = Bench(
     NAME,
     "the largest legal calls: longest event loop step, growth and elections",
     measure,
-    lambda _: None,
+    relate,
 )
