@@ -18,6 +18,7 @@ strict spread puts each in its own.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace
@@ -137,13 +138,7 @@ class CapacityTrial:
             if migration_claim.event.start_ms <= self._target.start_ms:
                 claims.append(migration_claim)
         _release_all(state, self.free, victims_of(state, claims))
-        for claim in work.counted(claims, 5):
-            for node_id in claim.amounts:
-                row = state.fleet.row(node_id)
-                if row >= 0:
-                    _subtract_plan(
-                        state, claim, row, self.free.free[row], self.free.device_free[row]
-                    )
+        _subtract_plans(state, claims, self.free)
 
     def _select_suppliers(self, candidates: Column) -> None:
         """Find the providers and nodes that could serve a member if every candidate ended."""
@@ -390,6 +385,21 @@ def _subtract_plan(
         free[state.kinds.column(kind)] -= amount
     for device, units in plan.devices.get(node_id, {}).items():
         devices[device] -= units
+
+
+def _subtract_plans(state: State, plans: list[PlannedStart], capacity: FreeCapacity) -> None:
+    """Subtract many plans at once. A crowd's claims share few suppliers, so they are totalled first."""
+    totals: defaultdict[tuple[str, str], int] = defaultdict(int)
+    for plan in work.counted(plans, 2):
+        for node_id, amounts in plan.amounts.items():
+            for kind, amount in amounts.items():
+                totals[node_id, kind] += amount
+            if node_id in plan.devices and (row := state.fleet.row(node_id)) >= 0:
+                for device, units in plan.devices[node_id].items():
+                    capacity.device_free[row, device] -= units
+    for (node_id, kind), amount in work.counted(totals.items(), 2):
+        if (row := state.fleet.row(node_id)) >= 0:
+            capacity.free[row, state.kinds.column(kind)] -= amount
 
 
 def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:

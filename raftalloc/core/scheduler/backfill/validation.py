@@ -6,7 +6,7 @@ A request that loses its plan stays in the queue, and can get a new one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from itertools import islice
 
 import numpy as np
@@ -34,13 +34,39 @@ KEPT_STARTS_MIN = 16
 
 def drop_infeasible_starts(state: State) -> Iterator[Event]:
     """Drop planned starts made infeasible by changes to their rows."""
-    while state.planned_starts.unchecked:
-        # Take the lowest ID, because insertion order differs between replicas.
-        request_id = min(state.planned_starts.unchecked)
-        planned = state.planned_starts.by_id[request_id]
-        if not _is_feasible(state, planned):
+    unchecked = state.planned_starts.unchecked
+    while unchecked:
+        if request_id := _first_infeasible(state):
             yield PromiseDropped(request_id)
-        state.planned_starts.unchecked.pop(request_id, None)
+            unchecked.pop(request_id, None)
+
+
+def _first_infeasible(state: State) -> int:
+    """Check the flagged plans until one is infeasible, and return its request ID, or 0."""
+    plans = state.planned_starts
+    feasible_claims: dict[Hashable, None] = {}
+    # Sort, because insertion order differs between replicas.
+    for request_id in work.counted(sorted(plans.unchecked), 3):
+        planned = plans.by_id[request_id]
+        key = _claim_key(state, planned)
+        if key not in feasible_claims:
+            work.spend(30)
+            if not _is_feasible(state, planned):
+                return request_id
+            if key is not None:
+                feasible_claims[key] = None
+        del plans.unchecked[request_id]
+    return 0
+
+
+def _claim_key(state: State, planned: PlannedStart) -> Hashable:
+    """Return a key that the equal claims of a crowd share, or None for a draw or another kind of plan."""
+    event = planned.event
+    pending = state.queue.requests[event.request_id]
+    if not planned.kind.is_claim or event.reservation_id or pending.queued.reservation_id:
+        return None
+    resources = event.demand, event.nodes, event.suppliers, event.devices, event.spare_kinds
+    return pending.slot, event.start_ms, event.end_ms, resources
 
 
 def drop_missed_starts(state: State) -> Iterator[Event]:

@@ -19,9 +19,11 @@ from raftalloc.core.model.events import (
     Queued,
 )
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.scheduler.backfill.spare_access import BucketAccess, loosest_plans
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
+    place_members,
     try_start,
 )
 from raftalloc.core.scheduler.order.rules4 import ClaimsByArrival
@@ -146,7 +148,7 @@ class BucketCursors:
         if any(map(state.has_firm_claim, claimants)):
             # Another request here has a claim on what its victims free. It may use that capacity, but
             # the probe may not, so the probe would prove nothing.
-            return None
+            return _NO_SINGLE_BLOCKER if _lacks_free_capacity(state, queued, demand) else None
         probe = try_start(
             state, replace(queued, duration_ms=1), demand, loosest_plans(state, queued)
         )
@@ -188,6 +190,18 @@ class BucketCursors:
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)
                 return None
         return _NO_SINGLE_BLOCKER
+
+
+def _lacks_free_capacity(state: State, queued: Queued, demand: Demand) -> bool:
+    """Return whether no request like this one could start now, even if it ignored every plan.
+
+    That saves an attempt for each preemptor whose victims still run.
+    """
+    if queued.gang or not (queued.terms.is_simple and state.rules.total_order):
+        return False
+    capacity = FreeCapacity(state)
+    capacity.planned_starts = None
+    return place_members(state, capacity, queued, demand, end_ms=0) is None
 
 
 def _has_better_access(cursor: _Cursor, access: BucketAccess, queued: Queued) -> bool:
