@@ -25,6 +25,7 @@ from raftalloc.core.preemption.over_budget import uses_exhausted
 from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import charged_parts, undrawn_derived
+from raftalloc.core.scheduler.invariants import check_queue_caches
 from raftalloc.core.scheduler.order.shortages.invariants import check_shortages
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
@@ -55,6 +56,7 @@ def check(state: State) -> list[str]:
         *_check_queue(state),
         *_check_agent_turns(state),
         *check_shortages(state),
+        *check_queue_caches(state),
         *_check_reservations(state),
         *_check_reservation_groups(state),
         *_check_watched_workflows(state),
@@ -198,6 +200,10 @@ def _check_quotas(state: State) -> Iterator[str]:
         yield f"{quotas.implicit_count} implicit quotas are counted, but {sum(quotas.implicit)} exist"
     for row in work.counted(quotas.rows_in_order(), _ROW_COST):
         name = quotas.names[row]
+        if quotas.chain(row) != (row, *quotas.chain(quotas.parents[row])):
+            yield f"quota {name}: the cached ancestors are stale"
+        if quotas.bounded_chain(row) != tuple(filter(quotas.is_bounded, quotas.chain(row))):
+            yield f"quota {name}: the cached bounded ancestors are stale"
         if quotas.implicit[row] != (quotas.last_used_ms[row] <= state.now_ms):
             yield f"quota {name}: last used at {quotas.last_used_ms[row]}"
         if quotas.allocations[row] != counts.get(row, 0):
@@ -619,6 +625,8 @@ def _check_caches(state: State) -> Iterator[str]:
     for request_id, pending in work.counted(state.queue.requests.items(), _ROW_COST):
         if request_id not in state.queue.buckets.at(pending.slot).requests:
             yield f"request {request_id} is not in the bucket at its slot"
+        if pending.queued.deadline_ms > state.queue.buckets.at(pending.slot).latest_deadline_ms:
+            yield f"request {request_id} waits beyond its bucket's latest deadline"
     timed = sum(
         state.allocations.get(row, "ends_ms") > 0
         for row in work.counted(state.allocations.rows.values(), _ROW_COST)

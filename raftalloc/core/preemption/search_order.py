@@ -68,6 +68,6 @@ def _has_searcher_within(state: State, bucket: QueueBucket, limit: int) -> bool:
     for key in keys:
         lowest = key[lasting].min()
         lasting = lasting[key[lasting] == lowest]
-        ahead_count += np.count_nonzero(is_member & (key < lowest))
+        ahead_count += int(np.count_nonzero(is_member & (key < lowest)))
         is_member &= key == lowest
     return ahead_count < limit

@@ -46,6 +46,7 @@ HANDLED_STATE = {
         "throttle", "token", "waits",
     },
     Quotas: {
+        "_bounded_chains", "_chains",
         "_chain_offsets", "_held_cells", "_rows", "_used_cells", "adjustments", "agent_usage",
         "allocations", "allocations_max", "burstable", "bursts", "child_counts", "child_rows",
         "free_rows", "held", "history", "implicit", "lending", "limit", "lineage", "names",

@@ -64,6 +64,13 @@ def test_benchmark_reports_positive_figures(name, run_bench):
     assert all(figure["median"] > 0 for figure in figures.values())
 
 
+@pytest.mark.heavy
+def test_queues_benchmark_replays_grants_beside_a_queue(run_bench):
+    report = run_bench("queues", "--case", "api_queue")
+    assert report["queues"]["api_queue"]["median"] > 0
+    assert report["queues, mean length"]["api_queue"]["median"] > 100
+
+
 @pytest.mark.cluster
 @pytest.mark.heavy
 def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):

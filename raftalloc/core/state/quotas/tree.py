@@ -155,13 +155,14 @@ class Quotas:
         return chain
 
     def bounded_chain(self, row: int) -> tuple[int, ...]:
-        """Return the part of `chain` that has a limit, or a spec, which may hold further rules."""
+        """Return the part of `chain` that `is_bounded`."""
         bounded = self._bounded_chains.get(row)
         if bounded is None:
-            bounded = self._bounded_chains[row] = tuple(filter(self._is_bounded, self.chain(row)))
+            bounded = self._bounded_chains[row] = tuple(filter(self.is_bounded, self.chain(row)))
         return bounded
 
-    def _is_bounded(self, row: int) -> bool:
+    def is_bounded(self, row: int) -> bool:
+        """Return whether a quota has a limit, or a spec, which may hold further rules."""
         # On a short row, `argmin` is much faster than `min`.
         return row in self.specs or self.limit.item(row, self.limit[row].argmin()) < NO_LIMIT
 
