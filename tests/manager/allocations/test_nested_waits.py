@@ -81,6 +81,7 @@ def job(manager, resources=JOB, **options):
 
 async def explain_wait(manager, reports, call):
     """Start a request, and return its explanation once the client has reported the wait."""
+    reports.clear()  # The parent may have waited too.
     child = asyncio.ensure_future(call)
     pending = await until_pending(manager, POD)
     await until(lambda: reports)
