@@ -1,6 +1,7 @@
 """A call that an overloaded leader never proposed ends as `Overloaded`. Time is virtual."""
 
 import asyncio
+import math
 from types import SimpleNamespace
 
 import pytest
@@ -21,15 +22,18 @@ TRANSIT_S = 0.25
 class SaturatedLeader:
     """Sheds each attempt near its timeout, as admission does, or at once for the first `prompt_s` seconds."""
 
-    def __init__(self, retry_after, prompt_s=0):
+    def __init__(self, retry_after, prompt_s=0, recovery_s=math.inf):
         self.loop = VirtualLoop()
         self.caller = Caller(Router("a", lambda _: self, loop_time), timeout=10, attempt_timeout=5)
         self._retry_after = retry_after
         self._prompt_until = self.loop.now + prompt_s
+        self._recovers_at = self.loop.now + recovery_s
 
     async def unary(self, _method, _request, response_type, *, timeout, **_):
         if response_type is pb.OpenSessionResponse:
             return response_type(session=1), {}
+        if loop_time() >= self._recovers_at:
+            return response_type(index=7), {}
         is_prompt = loop_time() < self._prompt_until
         seconds = 0 if is_prompt else WAIT_SHARE * timeout + TRANSIT_S
         await asyncio.sleep(min(seconds, timeout))
@@ -48,6 +52,11 @@ def test_single_call_starts_no_attempt_that_would_time_out(retry_after, timeout)
     leader = SaturatedLeader(retry_after)
     with pytest.raises(Overloaded):
         leader.loop.run(allocate(leader.caller, timeout))
+
+
+def test_call_that_was_shed_late_is_retried_and_outlasts_a_short_overload():
+    leader = SaturatedLeader(retry_after=1, recovery_s=5)
+    assert leader.loop.run(allocate(leader.caller)).index == 7
 
 
 def test_waiting_request_starts_no_round_that_would_time_out():

@@ -89,7 +89,7 @@ OVERLOAD_BACKOFF_S_MAX: Final = 2.0
 SHED_TIME_FACTOR: Final = 1.25
 """Under overload, an attempt needs this multiple of the time after which the last one was shed."""
 SHED_ATTEMPT_S_MIN: Final = 1.0
-"""It needs this long even after a prompt refusal, or a quarter of the call's timeout if that is less."""
+"""It needs this long even after a prompt refusal. It never needs over a quarter of the call's timeout."""
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
 OUTAGE_CONFIRM_S: Final = 1.0
@@ -501,8 +501,9 @@ class Caller:
 
     def overload_attempt_s(self, timeout: float) -> float:
         """Return the time that an attempt needs to get a response under overload, in a call with `timeout`."""
-        needed_s = max(SHED_TIME_FACTOR * self._shed_after_s, min(SHED_ATTEMPT_S_MIN, timeout / 4))
-        return min(needed_s, self._attempt_timeout, timeout / 2)
+        needed_s = max(SHED_TIME_FACTOR * self._shed_after_s, SHED_ATTEMPT_S_MIN)
+        # The leader sheds a shorter attempt sooner, so a slow refusal must not rule out all retries.
+        return min(needed_s, self._attempt_timeout, timeout / 4)
 
     def record_failure(self, address: str, error: RaftallocError) -> None:
         """Count a failed attempt and update routing.
