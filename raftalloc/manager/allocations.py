@@ -88,7 +88,8 @@ class AllocationMixin(ManagerBase):
         Call `acquire` for each block. Entering a released handle raises `InvalidRequest`.
 
         Of the callers that share an `idempotency_key`, one gets the grant. If that caller dies, a
-        retry takes its grant or its place in the queue over, within three quarters of the lease.
+        retry takes over its grant or its place in the queue, within three quarters of the lease.
+        That can take up to 30 seconds even with a shorter `wait`.
 
         Example:
             async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer", local=True):

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from itertools import chain, repeat
 
 import pytest
 
@@ -288,11 +289,52 @@ def test_wait_bounds_the_watch_of_a_long_lease(on_site, monkeypatch):
     on_site(scenario)
 
 
+def test_takeover_that_would_come_after_the_wait_is_rejected_at_once(on_site, caplog):
+    async def scenario(site):
+        await site.submit_and_die(lease_ttl="1h", wait="10m")
+        assert await code_of(site.acquire(lease_ttl="1h", wait="10m")) == "KEY_IN_USE"
+        assert "taking it over" not in caplog.text
+
+    on_site(scenario)
+
+
+@pytest.mark.slow
+def test_slow_reads_do_not_let_the_lease_expire_before_the_takeover(on_site, monkeypatch):
+    find_member = takeover.Takeover._find_member
+    delays_s = chain([0], repeat(2.5))
+
+    async def find_slowly(attempt):
+        await asyncio.sleep(next(delays_s))
+        return await find_member(attempt)
+
+    async def scenario(site):
+        process = await site.start_process()
+        (first,) = (await site.submit_and_die(lease_ttl=8)).granted.allocations
+        assert (await site.acquire(process, lease_ttl=8)).id == first.id
+
+    monkeypatch.setattr(takeover.Takeover, "_find_member", find_slowly)
+    on_site(scenario)
+
+
 def test_grant_without_a_lease_is_never_taken_over(on_site):
     async def scenario(site):
         await site.submit_and_die(lease_ttl=0)
         assert await code_of(site.acquire(lease_ttl=0)) == "KEY_IN_USE"
         assert await site.members()
+
+    on_site(scenario)
+
+
+@pytest.mark.parametrize(("waits", "action"), [(False, "release --request"), (True, "cancel")])
+def test_remedy_without_a_lease_names_the_command_that_ends_the_request(on_site, waits, action):
+    async def scenario(site):
+        if waits:
+            await site.block(POD)
+        await site.submit_and_die(lease_ttl=0)
+        request_id = max(each.id for each in await site.members())
+        with pytest.raises(Rejected) as caught:
+            await site.acquire(lease_ttl=0)
+        assert f"`raftalloc allocation {action} {request_id}`" in caught.value.remedy
 
     on_site(scenario)
 

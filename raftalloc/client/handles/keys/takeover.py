@@ -50,6 +50,8 @@ class Takeover:
         self._request_id = request_id
         self._ownership = ownership
         self._deadline = deadline
+        watch_s = max(deadline.remaining_s, WATCH_S_MIN) if request.wait_ms else math.inf
+        self._ends_at = loop_time() + watch_s
         self._poll_interval_s = min(ownership.silence_s_max / _POLLS_PER_WATCH, POLL_INTERVAL_S_MAX)
         self._index = 0
         """The log index up to which no caller has been seen to renew."""
@@ -65,32 +67,31 @@ class Takeover:
         if member is None:
             return False
         if not self._request.lease_ttl_ms:
-            raise key_in_use(
-                f"request {self._request_id} was made by another caller with this idempotency_key, "
-                "and has no lease that would show whether that caller is alive",
-                "use a lease_ttl, or release it with the handle from allocations_of and use a new key",
-            )
+            raise self._has_no_lease(member)
+        self._check_time_limit()
         self._log_start()
-        watch_s = (
-            max(self._deadline.remaining_s, WATCH_S_MIN) if self._request.wait_ms else math.inf
-        )
-        ends_at = loop_time() + watch_s
         while member is not None:
-            if self._remaining_s <= 0 and await self._claim(member):
-                return True
-            if loop_time() >= ends_at:
-                raise key_in_use(
-                    f"the wait ended while another caller with this idempotency_key may still "
-                    f"be using request {self._request_id}",
-                    f"retry in {math.ceil(self._remaining_s)} s, or use a shorter lease_ttl",
-                )
+            # No read comes between the last pause and the claim, because the lease is about to expire.
+            is_last_pause = self._remaining_s <= self._poll_interval_s
             await self._pause()
+            if is_last_pause and await self._claim(member):
+                return True
+            self._check_time_limit()
             member = await self._deadline.read(self._observe)
         return False
 
     @property
     def _remaining_s(self) -> float:
         return self._ownership.silence_s_max - self._silence_s
+
+    def _check_time_limit(self) -> None:
+        """Raise `Rejected` as soon as the takeover cannot happen in time."""
+        if self._remaining_s > 0 and loop_time() + self._remaining_s > self._ends_at:
+            raise key_in_use(
+                f"another caller with this idempotency_key may be using request "
+                f"{self._request_id}, which cannot be taken over before the wait ends",
+                f"repeat the same call in {math.ceil(self._remaining_s)} s",
+            )
 
     def _log_start(self) -> None:
         _log.warning(
@@ -108,7 +109,6 @@ class Takeover:
 
     async def _observe(self) -> types_pb2.Allocation | None:
         """Return the first live or pending member. Raises `Rejected` if it has been renewed."""
-        sent_at = loop_time()
         member, index = await self._find_member()
         if member is None:
             return None
@@ -123,7 +123,7 @@ class Takeover:
         shows_renewals = member.expires_ms != member.ends_ms and not member.replaces_id
         if shows_renewals:
             lease_started_s = (member.expires_ms - member.lease_ttl_ms) / 1000
-            lease_age_s = sent_at + self._clock_offset_s - lease_started_s
+            lease_age_s = loop_time() + self._clock_offset_s - lease_started_s
             self._silence_s = max(self._silence_s, lease_age_s)
         if shows_renewals and member.expires_ms == self._read_expires_ms:
             self._index = index
@@ -212,6 +212,15 @@ class Takeover:
             return (await allocator.renew(build_renew_request(member))).index
         request = allocator_pb2.RenewWaitRequest(request_id=member.id, agent_id=member.agent_id)
         return (await allocator.renew_wait(request)).index
+
+    def _has_no_lease(self, member: types_pb2.Allocation) -> Rejected:
+        action = "cancel" if member.state == member.STATE_WAITING else "release --request"
+        return key_in_use(
+            f"request {self._request_id} was made by another caller with this idempotency_key, "
+            "and has no lease that would show whether that caller is alive",
+            f"if that caller has died, run `raftalloc allocation {action} {self._request_id}` "
+            "and retry with a new key; give later steps a lease_ttl, so that a retry can take over",
+        )
 
     def _owner_is_alive(self) -> Rejected:
         return key_in_use(
