@@ -8,7 +8,7 @@ has its own machine and windows.
 the same for `scheduling.shares`. `nightly` runs a week of `scheduling.nightly`.
 
 `week` simulates a fleet of agents with generated IDs, mixed and nested requests and few durations, at 60%
-load and with a standing backlog. It compares the newest rules with rules 7. Only its start ranges
+load and with a standing backlog. It compares the newest rules with rules 8. Only its start ranges
 depend on the machine.
 
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One

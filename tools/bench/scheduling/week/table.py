@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Final
 
 from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
-from raftalloc.core.model.rules import RULES_7
+from raftalloc.core.model.rules import RULES_8
 from tools.bench.scheduling.backlog import DAY_MS, HOUR_MS, MINUTE_MS
 from tools.bench.scheduling.week.estimates import Estimates
 from tools.bench.scheduling.week.ledger import Ledger
@@ -38,7 +38,7 @@ def rows(scenarios: Sequence[Scenario]) -> Iterator[Row]:
     yield from _compare_ids(ledgers, run_variant(lambda each: replace(each, agent_id=tidy_id)))
     without_window = run_variant(lambda each: replace(first_day(each), has_distant_window=False))
     yield from _compare_windows(ledgers, without_window)
-    released = run_variant(lambda each: replace(each, rules=RULES_7))
+    released = run_variant(lambda each: replace(each, rules=RULES_8))
     yield from _compare_rules(ledgers, released)
     for label, value, unit in summarize(
         run_variant(lambda each: replace(each, has_preemption=False))
@@ -57,7 +57,7 @@ def _with_estimates(scenario: Scenario) -> Scenario:
 
 def _compare_rules(newest: Sequence[Ledger], released: Sequence[Ledger]) -> Iterator[Row]:
     for new, old in zip(summarize(newest), summarize(released), strict=True):
-        yield from _with_baseline(new, old[1], "rules 7")
+        yield from _with_baseline(new, old[1], "rules 8")
 
 
 def summarize(ledgers: Sequence[Ledger]) -> Iterator[Row]:
