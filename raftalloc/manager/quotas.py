@@ -112,7 +112,8 @@ class QuotaMixin(ManagerBase):
             )
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(quota)
-        for warning in await quotas.check_name_is_reachable(self.client.quotas, name):
+        is_new = known is None or known.implicit
+        for warning in await quotas.check_namesakes(self.client.quotas, name, is_new=is_new):
             _log.warning("%s", warning)
         if known is not None:  # A program's first set-up should not wait for a report.
             await self._warn_about_budgets(known, response.quota)

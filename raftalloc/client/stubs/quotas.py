@@ -194,7 +194,13 @@ async def check_kinds(
     ]
 
 
-async def check_name_is_reachable(quotas: QuotasService, name: str) -> list[str]:
+async def check_namesakes(quotas: QuotasService, name: str, *, is_new: bool) -> list[str]:
+    """Return warnings if a quota's namesake agent is charged elsewhere, or a new quota takes another's."""
+    warnings = await _check_name_is_reachable(quotas, name)
+    return warnings + await _check_name_shadows_none(quotas, name) if is_new else warnings
+
+
+async def _check_name_is_reachable(quotas: QuotasService, name: str) -> list[str]:
     """Return a warning if the agent with a quota's name is charged to another quota."""
     shorter = infer_agent_type(name)
     try:
@@ -204,7 +210,7 @@ async def check_name_is_reachable(quotas: QuotasService, name: str) -> list[str]
     return list(shadowing_warnings([name], [shorter])) if is_shadowed else []
 
 
-async def check_name_shadows_none(quotas: QuotasService, name: str) -> list[str]:
+async def _check_name_shadows_none(quotas: QuotasService, name: str) -> list[str]:
     """Return a warning for each quota whose namesake agent is charged to the quota `name`."""
     try:
         known = await quotas.list_quotas(quotas_pb2.ListQuotasRequest())

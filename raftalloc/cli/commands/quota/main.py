@@ -131,8 +131,10 @@ def set_quota(
         return _print_quota_diff(connection, quota, before)
     response = connection.call(lambda client: quotas.apply_definition(client.quotas, quota))
     _print_change(connection, response, settings)
-    if before is None or before.implicit:
-        _warn(connection.call(lambda client: quotas.check_name_shadows_none(client.quotas, name)))
+    is_new = before is None or before.implicit
+    _warn(
+        connection.call(lambda client: quotas.check_namesakes(client.quotas, name, is_new=is_new))
+    )
     warn_about_budgets(connection, name, before, response.quota.allowance)
     rows = _diff_quota(quota, before)
     if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
@@ -189,11 +191,6 @@ def _print_change(
     connection.show(response, lambda: _print_quota(response.quota))
     definition = definition_from_usage(response.quota, response.quota.agent_type)
     _warn_about_kinds(connection, [definition])
-    _warn(
-        connection.call(
-            lambda client: quotas.check_name_is_reachable(client.quotas, definition.name)
-        )
-    )
     note_unpaced_rates(connection, definition, settings.get("limits", ()))
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         is_burst = bool(settings.get("burst_allowance") or settings.get("burst_period"))
