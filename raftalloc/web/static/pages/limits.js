@@ -24,7 +24,7 @@ export default {
     const nothing = limits.length ? empty("No limit matches.") : empty(isScoped() ? "No rate limit applies to you." : "No rate limits are set.", "raftalloc limit set openai requests=500/min");
     const use = limits.length > 0 && !route.at && query("tokens", { last_ms: HOUR, by: "provider" }).data;
     return {
-      summary: result.data && `${count(limits.length, "limit")}, shared by all agents that call each provider`,
+      summary: result.data && `${count(limits.length, "limit")} on calls to API providers`,
       controls: filterBox("q", "Filter by provider or quota"),
       content: providers.length ? [paged(providers, (page) => page.map((each) => providerPanel(each, use))), use?.groups?.length > 0 && rateCharts(use)] : panel("", loaded(result, () => nothing)),
     };
