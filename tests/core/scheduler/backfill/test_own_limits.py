@@ -66,6 +66,20 @@ def test_others_get_the_idle_unit_and_waiters_follow_their_owner(limit):
         assert started(harness) == [request_id]
 
 
+@pytest.mark.parametrize("limit", ["amount", "agent amount", "department"])
+@pytest.mark.parametrize("end", ["duration_ms", "lease_ttl_ms"])
+def test_short_jobs_of_the_owner_keep_no_unit_idle(limit, end):
+    harness = new_harness(5, *LIMITS[limit], oracle=True)
+    others = [harness.submit(job("bolt")).subject for _ in range(2)]
+    harness.submit(*[job("acme", **{end: MINUTE})] * 3)
+    harness.submit(*[waiter(**{end: MINUTE})] * 3)  # They lack only capacity so far.
+    harness.submit(allocate("other", agent_type="acme", cpu=1))
+    for allocation_id in others:
+        harness.release(allocation_id)
+
+    assert harness.submit(job("bolt")).status == GRANTED
+
+
 def test_other_agents_of_the_team_get_the_idle_unit():
     harness = new_harness(5, *LIMITS["agent amount"], oracle=True)
     queue_at_limit(harness)
