@@ -1631,11 +1631,16 @@ class BudgetGrant(_message.Message):
     GRANTED_FIELD_NUMBER: _builtins.int
     MARGIN_FIELD_NUMBER: _builtins.int
     PRICING_FIELD_NUMBER: _builtins.int
+    WANTS_CONFIRMATION_FIELD_NUMBER: _builtins.int
     budgeted: _builtins.bool
     """Whether a budget binds the holder. If so, each call's estimate must come out of its grants."""
     margin: _builtins.int
     """With a grant, the tokens by which calls may exceed their estimates before the holder must draw
     again. A millionth of a dollar counts as one token.
+    """
+    wants_confirmation: _builtins.bool
+    """Asks for one more draw, even without new usage. Its confirmed totals let the cluster forget the
+    holder's bills, which it otherwise keeps for seven days. Set only under a limit for each agent.
     """
     @_builtins.property
     def granted(self) -> Global___Bill:
@@ -1652,10 +1657,11 @@ class BudgetGrant(_message.Message):
         granted: Global___Bill | None = ...,
         margin: _builtins.int = ...,
         pricing: Global___CallPricing | None = ...,
+        wants_confirmation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "pricing", b"pricing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgeted", b"budgeted", "granted", b"granted", "margin", b"margin", "pricing", b"pricing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgeted", b"budgeted", "granted", b"granted", "margin", b"margin", "pricing", b"pricing", "wants_confirmation", b"wants_confirmation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -135,7 +135,18 @@ class Driver:
             await asyncio.wait(tasks)
         if request is not None:
             with contextlib.suppress(RaftallocError):  # The hold then expires.
-                await self._send(request)
+                await self._send_last(request)
+
+    async def _send_last(self, request: throttle_pb2.DrawRequest) -> None:
+        """Send the final report, and confirm its reply if the cluster asks for that."""
+        response = await self._send(request)
+        if not response.billing.wants_confirmation:
+            return
+        with self.lock:
+            self.state.on_response(response, clock())
+            confirmation = self.state.close(closed_error(), clock())
+        if confirmation is not None:
+            await self._send(confirmation)
 
     def disown(self) -> None:
         """Drop the hold in a forked child, since the parent goes on spending it."""

@@ -375,6 +375,8 @@ class LimiterState:
         if self._hold.confirm(had_expired=response.fresh):
             self._report_soon()
         self.meter.on_response(response)
+        if response.billing.wants_confirmation:  # Any token request confirms, so wait for one.
+            self._deferred_at = min(self._deferred_at, now + RENEW_INTERVAL_S)
         self.answers += 1
         if self._credit is not None:
             self._credit.renew(self.meter.pricing)

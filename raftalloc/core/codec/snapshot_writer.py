@@ -234,8 +234,6 @@ def _capture_sections(
         )
     if state.rules.timed_sweeps and state.meters.retired:
         sections["retired_meters"] = _encode_now(list(state.meters.retired_ms.values()))
-    if state.meters.brief:
-        sections["brief_meters"] = _encode_now(list(state.meters.brief))
     if state.delegations.by_id:
         events = [delegation.event for delegation in state.delegations.by_id.values()]
         rest = _encode_now(state.delegations.to_snapshot())

@@ -90,7 +90,7 @@ def _apply_swept(state: State, provider: Provider, event: events.RateLimitSwept)
         # Only later calls would remove the other records of the agents that have gone.
         tallies.drop_stale(provider, state.now_ms)
         pace.drop_stale(provider, state.now_ms)
-        state.meters.drop_brief(state.now_ms)
+        state.meters.release_memory()
         provider.release_memory()
 
 
@@ -137,10 +137,7 @@ def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) 
     record = provider.pop_holder(event.holder)
     update_teams(state, provider, record, None, is_request=False)
     state.throttle.budget_queues.update(record, None)
-    # A limiter that was cut off while it held or awaited tokens may return, and repeat a report.
-    has_finished = not (record.held or record.running or record.reason)
-    is_brief = has_finished and any(map(is_caller_scope, record.scopes))
-    state.meters.on_holder_gone((event.name, event.holder), state.now_ms, is_brief=is_brief)
+    state.meters.on_holder_gone((event.name, event.holder), state.now_ms)
     for scope in record.scopes if record.held or record.running else ():
         limit = _load(state, provider, scope)
         limit = settle_hold(limit, record, None, event.charged)

@@ -18,7 +18,7 @@ Without the rule `billed_calls`, there are no meters, and budgets do not restric
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raftalloc.core.model.accounting.billing import BUDGET_HELD, CallsBilled, cost_to_bill
@@ -30,6 +30,7 @@ from raftalloc.core.model.throttling.throttle import (
     DrawRate,
     SettlePermit,
     add_costs,
+    is_caller_scope,
     max_costs,
     subtract_costs,
 )
@@ -96,6 +97,30 @@ def read_meter(
     known = (meter.reported_total, meter.estimated_total, meter.held)
     if has_progressed or (reported, estimated, held) != known:
         yield advance_meter(meter, reported, estimated, held, state.now_ms, command.sequence)
+    elif (
+        not isinstance(route, Rejection)
+        and awaits_confirmation(meter, route.scopes)
+        and (reading.confirmed_reported, reading.confirmed_estimated) == (reported, estimated)
+    ):
+        unchanged = advance_meter(meter, reported, estimated, held, state.now_ms, command.sequence)
+        yield replace(unchanged, confirmed=True)
+
+
+def awaits_confirmation(meter: CallsBilled, scopes: Sequence[str]) -> bool:
+    """Return whether a meter could end with its holder, once the limiter has confirmed its totals.
+
+    Confirming costs a token request, which pays only under a limit for each agent, where limiters come and go.
+    A meter with estimates must stay, so that they can be corrected.
+    """
+    is_stored = meter.sequence > 0
+    is_final = not (meter.held or meter.revocable)
+    return (
+        is_stored
+        and is_final
+        and meter.itemized
+        and not meter.confirmed
+        and any(map(is_caller_scope, scopes))
+    )
 
 
 def _find_meter(

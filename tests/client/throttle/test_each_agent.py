@@ -2,6 +2,8 @@
 
 import pytest
 
+from raftalloc.core import machine
+from raftalloc.core.model.accounting.billing import CallsBilled
 from tests.client.throttle.harness import Cluster
 
 RATE = BURST = 10
@@ -37,3 +39,48 @@ def test_one_call_after_another_gets_the_rate_from_a_slow_cluster(round_trip):
     agent.loop(duration=0.02)
     cluster.run(SECONDS)
     assert agent.admitted() >= 0.9 * RATE * SECONDS
+
+
+@pytest.fixture
+def count_billed(monkeypatch):
+    """Return a function that counts the requests billed so far."""
+    bills, apply = [], machine.apply
+
+    def record(*args):
+        result = apply(*args)
+        bills.extend(each.event for each in result.events if isinstance(each.event, CallsBilled))
+        return result
+
+    def total(field):
+        return sum(dict(getattr(each, field)).get("requests", 0) for each in bills)
+
+    monkeypatch.setattr(machine, "apply", record)
+    return lambda: total("reported") + total("estimated") - total("withdrawn")
+
+
+@pytest.mark.parametrize("replies_received", range(5))
+@pytest.mark.parametrize("call_seconds", [0, 600])
+def test_call_is_billed_once_whichever_reply_is_lost(count_billed, replies_received, call_seconds):
+    cluster = Cluster(requests=f"{RATE}/s", each_agent=True)
+    agent = cluster.client()
+    call = agent.acquire()
+    cluster.run(call_seconds)
+    agent.settle(call)
+    last = len(agent.request_times) + replies_received
+    draw = cluster.draw
+
+    def draw_then_disconnect(request):
+        if len(agent.request_times) > last:
+            agent.loses_replies, agent.connected = True, False
+        return draw(request)
+
+    cluster.draw = draw_then_disconnect
+    cluster.run(900)
+    cluster.draw, agent.loses_replies, agent.connected = draw, False, True
+    agent.settle(agent.acquire())
+    cluster.run(60)
+    cluster.limit()  # Fires the timers.
+
+    assert count_billed() == 2
+    assert not (cluster.state.meters.active)
+    assert not (cluster.state.meters.retired)

@@ -407,6 +407,7 @@ EVENTS: tuple[Event, ...] = (
     events.SessionClosed(10, "local", evicted=True),
     events.Answered(10, 5, "", 1, 1, 7, 1, 12, acknowledged=4),
     CallsBilled("llm", "h", "alice", held=COSTS[0], accrued=COSTS[1]),
+    CallsBilled("llm", "h", "alice", itemized=True, confirmed=True),
     events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
     events.Prioritized(7, commands.CRITICAL, "operator", "a_1", "w"),
     events.Detached(7, 5, "agent_7", "audit", "n1"),

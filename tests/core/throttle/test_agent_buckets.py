@@ -191,30 +191,33 @@ def test_it_needs_rules_9(command):
 
 
 def one_call(agent_id):
-    """Return the token requests of a limiter that makes one call, and reports it."""
+    """Return the token requests of a limiter that makes one call, reports it, and confirms the reply."""
     one = cost(1)
-    take = DrawRate(caller(agent_id, "customer"), f"limiter_{agent_id}", 1, need=one, want=one)
-    report = DrawRate(take.caller, take.holder, 2, one, feedback=Feedback(successes=1))
-    return replace(take, billing=MeterReading(True)), replace(
-        report, billing=MeterReading(True, (), one)
+    who, holder = caller(agent_id, "customer"), f"limiter_{agent_id}"
+    reading = MeterReading(True, reported=one)
+    return (
+        DrawRate(who, holder, 1, need=one, want=one, billing=MeterReading(True)),
+        DrawRate(who, holder, 2, one, feedback=Feedback(successes=1), billing=reading),
+        DrawRate(who, holder, 3, one, billing=replace(reading, confirmed_reported=one)),
     )
 
 
-@pytest.mark.parametrize(("keep", "is_kept"), [((), False), (cost(1), True)])
-def test_meter_outlives_the_bucket_only_if_its_limiter_was_cut_off(harness, keep, is_kept):
-    take, report = one_call("acme")
-    harness.submit(take, replace(report, keep=keep))
-    harness.advance(MINUTE)
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_meter_outlives_the_bucket_only_if_it_is_unconfirmed(harness, is_confirmed):
+    take, report, confirmation = one_call("acme")
+    harness.submit(take, report, confirmation if is_confirmed else replace(report, sequence=3))
     harness.restart()
-    harness.advance(5 * MINUTE)
-    assert bool(harness.state.meters.retired) == is_kept
+    harness.advance(HOUR)
+    assert scopes(harness) == [EACH]
+    assert bool(harness.state.meters.retired) != is_confirmed
+    harness.assert_replays()
 
 
 def come_and_go(harness, numbers):
     """Let 1,000 agents a second make one call each. Return the snapshot's size five minutes later."""
     for start in range(0, len(numbers), 100):
         calls = [one_call(f"customer_{number}") for number in numbers[start : start + 100]]
-        outcomes = harness.apply(harness.now_ms, [each for pair in calls for each in pair]).outcomes
+        outcomes = harness.apply(harness.now_ms, [each for call in calls for each in call]).outcomes
         assert all(each.status == DONE for each in outcomes)
         harness.advance(100)
         harness.history, harness.log = [], []

@@ -3,6 +3,7 @@
 import pytest
 
 from raftalloc import ConfigError, InvalidRequest, RateLimited, Rejected, SyncResourceManager
+from raftalloc.core.state.throttle.meters import Meters
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.wiring import components
 
@@ -44,6 +45,18 @@ def test_limit_is_set_read_and_deleted_apart_from_the_quotas_own(manager):
 
     manager.delete_rate_limit("crm", **EACH)
     assert [each.each_agent for each in manager.list_rate_limits()] == [False]
+
+
+@pytest.mark.parametrize("each_agent", [True, False])
+def test_closing_confirms_the_bill_only_under_this_limit(embedded, monkeypatch, each_agent):
+    stored, put = [], Meters.put
+    monkeypatch.setattr(Meters, "put", lambda self, meter: stored.append(meter) or put(self, meter))
+    with embedded().sync as manager:
+        manager.set_rate_limit("crm", requests="9/day", each_agent=each_agent)
+        with manager.rate_limiter("crm", agent_id="acme").acquire():
+            pass
+    assert stored[-1].reported_total == (("requests", 1),)
+    assert stored[-1].confirmed == each_agent
 
 
 @pytest.mark.parametrize("options", [{"each_agent": True, "agent_id": "a"}, {"each_agent": "yes"}])

@@ -84,6 +84,7 @@ class CallsBilled:
         revocable: The estimates that the holder can still take back.
         estimated_ms: Time when the latest of them was added.
         accrued: The part of the hold to charge if the holder is lost. If empty, all of it.
+        confirmed: Whether the limiter has shown that it knows these totals to be billed.
     """
 
     name: str
@@ -107,3 +108,4 @@ class CallsBilled:
     revocable: Vector = ()
     estimated_ms: int = 0
     accrued: Vector = ()
+    confirmed: bool = False

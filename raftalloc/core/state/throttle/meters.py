@@ -6,7 +6,8 @@ estimated, and a report is charged for its difference from them.
 Budgets keep the amount of a meter's budget hold free.
 
 A limiter's meter outlives its holder as a retired meter, so that a report that is repeated or
-corrected after a long outage or a long call still counts exactly once.
+corrected after a long outage or a long call still counts exactly once. A `confirmed` meter
+need not, because its limiter will supply the same totals as the baseline of a new one.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Final, NamedTuple
 from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.calendars import DAY_MS
-from raftalloc.core.model.throttling.throttle import REQUESTS, add_costs, min_costs, subtract_costs
+from raftalloc.core.model.throttling.throttle import add_costs, min_costs, subtract_costs
 from raftalloc.core.state.throttle.compaction import compacted
 
 RETIRED_MAX: Final = 16_384
@@ -28,8 +29,6 @@ RETIRED_MS: Final = 7 * DAY_MS
 """How long they are kept, not counting outages. A limiter that returns later resumes from the totals
 that it saw confirmed.
 """
-BRIEF_MS: Final = 100_000
-"""The same for a limiter that finished its work under a limit for each agent, as those come and go."""
 _DROPPED_MAX: Final = 1_024
 """Meters that one `drop_old` call drops."""
 
@@ -65,7 +64,6 @@ class Meters:
         active: The meters of current holders.
         retired: Those of former holders, oldest first.
         retired_ms: When each of those was retired, in the same order.
-        brief: The keys of those that are kept for only `BRIEF_MS`, oldest first.
         expired: Active meters whose holder has just expired with a hold left. The same log entry
             charges those holds, so this is empty between entries.
         held: Derived: the holds in unit-ms by (quota row, workflow, budget kind). None until needed.
@@ -76,7 +74,6 @@ class Meters:
         self.active: dict[MeterKey, CallsBilled] = {}
         self.retired: OrderedDict[MeterKey, CallsBilled] = OrderedDict()
         self.retired_ms: dict[MeterKey, int] = {}
-        self.brief: OrderedDict[MeterKey, None] = OrderedDict()
         self.expired: dict[MeterKey, None] = {}
         self.held: dict[tuple[int, str, str], int] | None = None
         self.tariffs: dict[Payer, list[Tariff]] = {}
@@ -90,11 +87,10 @@ class Meters:
         key = meter.name, meter.holder
         self.retired.pop(key, None)
         self.retired_ms.pop(key, None)
-        self.brief.pop(key, None)
         self.expired.pop(key, None)
         self.active[key] = meter
 
-    def on_holder_gone(self, key: MeterKey, now_ms: int, *, is_brief: bool = False) -> None:
+    def on_holder_gone(self, key: MeterKey, now_ms: int) -> None:
         """Retire or drop a meter. One that still has a hold to charge is only marked as `expired`."""
         meter = self.active.get(key)
         if meter is None:
@@ -103,14 +99,12 @@ class Meters:
             self.expired[key] = None
             return
         del self.active[key]
-        if meter.itemized:  # Only these holders send running totals, which they may repeat.
+        # Only itemized holders send running totals, which they may repeat.
+        if meter.itemized and not meter.confirmed:
             self.retired[key] = meter
             self.retired_ms[key] = now_ms
-            # An estimate of tokens may yet be replaced by their actual number.
-            if is_brief and all(dimension == REQUESTS for dimension, _ in meter.revocable):
-                self.brief[key] = None
             if len(self.retired) > RETIRED_MAX:
-                self._drop(next(iter(self.brief or self.retired)))
+                self._drop_oldest()
 
     def drop_old(self, now_ms: int) -> None:
         """Drop a bounded number of the meters that were retired over `RETIRED_MS` ago."""
@@ -118,23 +112,17 @@ class Meters:
             oldest = next(iter(self.retired))
             if self.retired_ms[oldest] + RETIRED_MS > now_ms:
                 return
-            self._drop(oldest)
+            self._drop_oldest()
 
-    def drop_brief(self, now_ms: int) -> None:
-        """Drop a bounded number of the `brief` meters that were retired over `BRIEF_MS` ago."""
-        for _ in range(min(len(self.brief), _DROPPED_MAX)):
-            oldest = next(iter(self.brief))
-            if self.retired_ms[oldest] + BRIEF_MS > now_ms:
-                break
-            self._drop(oldest)
+    def _drop_oldest(self) -> None:
+        key, _ = self.retired.popitem(last=False)
+        del self.retired_ms[key]
+
+    def release_memory(self) -> None:
+        """Shrink the tables that a crowd of agents has left almost empty."""
         self.active = compacted(self.active)
         self.retired = compacted(self.retired)
         self.retired_ms = compacted(self.retired_ms)
-        self.brief = compacted(self.brief)
-
-    def _drop(self, key: MeterKey) -> None:
-        del self.retired[key], self.retired_ms[key]
-        self.brief.pop(key, None)
 
     def extend_retention(self, gap_ms: int) -> None:
         """Keep the retired meters for longer by an outage, in which no limiter could report."""
@@ -184,6 +172,7 @@ def advance_meter(
         estimated_total=estimated,
         revocable=add_costs(subtract_costs(meter.revocable, withdrawn), added),
         estimated_ms=now_ms if added else meter.estimated_ms,
+        confirmed=False,
     )
 
 
