@@ -186,7 +186,7 @@ def is_ordinary_wait(state: State, shortage: ScarceKind) -> bool:
 
 def _requests_for(state: State, shortage: ScarceKind) -> Iterator[Queued]:
     """Yield the oldest pending requests that would add to a shortage."""
-    counted_rows = set() if shortage.kind else set(_subtree_rows(state, shortage.quota))
+    counted_rows = {} if shortage.kind else dict.fromkeys(_subtree_rows(state, shortage.quota))
     oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
     for pending in work.counted(oldest, 2):
         queued = pending.queued
