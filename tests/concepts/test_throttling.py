@@ -34,6 +34,20 @@ def test_call_counts_against_its_team_and_the_provider():
     assert harness.exhaust(caller("audit-0", "audit")) == 6
 
 
+def test_flooding_agent_leaves_another_its_own_rate():
+    """`acme` floods the provider, and gets 10 calls a second. `bolt` calls for the first time, and gets its
+    own 10 without waiting.
+    """
+    harness = ThrottleHarness()
+    harness.submit(quota("customer"))
+    harness.set(rate(10), scope="each_agent:customer")
+    acme, bolt = caller("acme", "customer"), caller("bolt", "customer")
+    assert harness.exhaust(acme) == 10
+    assert harness.exhaust(bolt) == 10
+    harness.advance(SECOND)
+    assert harness.exhaust(acme) == 10
+
+
 def test_teams_share_a_rate_by_weight():
     """`risk` has weight 4 and one agent, and `audit` has weight 1 and 12 agents. Of 10 calls a second,
     they get 8 and 2.
