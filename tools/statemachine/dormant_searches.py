@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
+from raftalloc.core.preemption.planner import find_plan
 from raftalloc.core.preemption.policy import modes
-from raftalloc.core.preemption.search import plan_preemption
+from raftalloc.core.preemption.search import CLAIMS_MAX, eligible_victims
 from raftalloc.core.preemption.search_order import outlasts_grace
+from raftalloc.core.scheduler.reservations.draws.fleet_parts import can_start
+from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
 
 
@@ -21,7 +24,16 @@ def check_dormant_searches(state: State) -> None:
             continue
         if bucket.head in state.dormant_searches.requests or not head.next_search_ms:
             may_search = modes(state, queued) and outlasts_grace(state, queued)
-            assert not (may_search and plan_preemption(state, head)), f"missed victims: {queued}"
+            assert not (may_search and _finds_victims(state, head)), f"missed victims: {queued}"
+
+
+def _finds_victims(state: State, pending: PendingRequest) -> bool:
+    """Search among all eligible allocations, since the bound on possible victims is what is checked."""
+    queued = pending.queued
+    if queued.terms.non_preempting or len(state.planned_starts.claims) >= CLAIMS_MAX:
+        return False
+    plan = find_plan(state, queued, pending.remaining, eligible_victims(state, queued))
+    return plan is not None and not can_start(state, queued)
 
 
 def _foresees_an_end(state: State) -> bool:

@@ -19,7 +19,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import HOUR_MS, Queued
-from raftalloc.core.model.scheduling.grades import preemptor_grade
+from raftalloc.core.model.scheduling.grades import GRADES_PER_CLASS, preemptor_grade
 from raftalloc.core.preemption.eligibility import (
     column,
     grades,
@@ -73,9 +73,8 @@ def possible_victims(state: State, queued: Queued) -> PossibleVictims:
     if grade not in known:
         possible = _select_possible_victims(state, grade)
         exist = bool(possible.any())
-        known[grade] = PossibleVictims(
-            exist, tuple(protection_ends(state, possible)) if exist else ()
-        )
+        ends = tuple(protection_ends(state, possible)) if exist else ()
+        known[grade] = PossibleVictims(possible, exist, ends)
     return known[grade]
 
 
@@ -86,6 +85,9 @@ def _select_possible_victims(state: State, grade: int) -> Mask:
     reclaim = state.queue.settings.reclaim
     if reclaim == RECLAIM_FAIR or (reclaim != NO_RECLAIM and state.quotas.lending.active):
         return possible
+    priority, within_class = divmod(grade, GRADES_PER_CLASS)
+    if not within_class:  # Subpriorities do not matter, and would be costly to look up.
+        return possible & (column(state, "priority") < priority)
     rows = np.flatnonzero(possible)
     possible[rows] = grades(state, rows) < grade
     return possible
