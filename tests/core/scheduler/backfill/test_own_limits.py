@@ -5,7 +5,16 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core import settle
-from raftalloc.core.model.commands import HIGH, LOW, ApplyQuotas, Renew, SwitchRules
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    ApplyQuotas,
+    Renew,
+    SetQueue,
+    SwitchRules,
+)
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode
 from raftalloc.core.model.records import GRANTED, QUEUED, REJECTED
@@ -186,6 +195,19 @@ def test_short_work_of_the_owner_does_not_cost_a_hold_its_capacity():
     assert harness.submit(job("bolt", priority=LOW)).status == REJECTED
     harness.advance(MINUTE)
     assert harness.live_grants()[-1].request_id == request
+
+
+def test_hold_ends_when_a_preemptor_claims_its_quota():
+    harness = new_harness(5, *FOUR, SetQueue(preemption=LOWER_PRIORITY, min_run_ms=0))
+    harness.submit(allocate("victim", cpu=8, priority=LOW))
+    others = harness.submit(job("bolt", 3, priority=LOW, protected=True)).subject
+    harness.submit(waiter(3))
+    assert harness.submit(job("bolt", priority=LOW)).status == REJECTED
+    harness.submit(allocate("acme", cpu=8, db_connections=2 * UNIT, priority=CRITICAL, wait_ms=DAY))
+    assert harness.state.planned_starts.claims
+
+    harness.release(others)
+    assert harness.submit(job("bolt", priority=LOW)).status == GRANTED
 
 
 def test_owner_keeps_its_headroom_for_the_waiter():
