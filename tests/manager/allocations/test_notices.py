@@ -62,6 +62,9 @@ class Served:
         self.admin, self.stack, self.port, self.token = harness.admin, stack, port, token
         self.polls = harness.replica._replica.dispatcher.long_polls
 
+    def count_waiting_calls(self):
+        return self.polls.count + len(self.polls._held_replies)
+
     async def connect(self, port=0):
         endpoints = [f"127.0.0.1:{port or self.port}"]
         manager = ResourceManager(
@@ -150,7 +153,7 @@ def test_grant_from_the_queue_is_followed_without_a_message(
         await until(lambda: served.polls.count)
         messages.clear()
         waiter = asyncio.create_task(hold(manager, wait="1h"))
-        await until(lambda: served.polls.count == 2)
+        await until(lambda: served.count_waiting_calls() == 2)
         await blocker.release()
         held = await waiter
         await asyncio.sleep(0.2)
@@ -440,7 +443,7 @@ def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
         served.stack.push_async_callback(proxy.close)
         blocker = await hold(await served.connect(), cpu=8)
         waiter = asyncio.create_task(hold(await served.connect(port), wait="1h"))
-        await until(lambda: served.polls.count == 2)
+        await until(lambda: served.count_waiting_calls() == 2)
         proxy.generation += 1
         await blocker.release()
         assert (await waiter).node_id == "box"
@@ -461,7 +464,7 @@ def test_grant_arrives_after_the_connection_dies_during_a_held_reply(
         blocker = await hold(await served.connect(), cpu=8)
         await until(lambda: served.polls.count == 1)
         waiter = asyncio.create_task(hold(await served.connect(port), wait="1h"))
-        await until(lambda: served.polls.count == 2)
+        await until(lambda: served.count_waiting_calls() == 2)
         proxy.generation += 1
         await blocker.release()
         assert (await waiter).node_id == "box"
