@@ -15,20 +15,34 @@ from raftalloc.core.model.quantities import NODE
 from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.backfill.competitors import Competitors, Footprint, usable_nodes
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
+from raftalloc.core.scheduler.backfill.shapes import queue_shapes
 from raftalloc.core.scheduler.bucket_groups import group_heads
 from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.state.fleet.node_search import CLOSED
 from raftalloc.core.state.root import State
 
 
-def scanned_slots(state: State, run: Run, order: OrderBounds, depth: int) -> Iterator[int]:
-    """Yield every bucket that a scan to this depth may reach."""
+def wanted_nodes(state: State) -> Mask:
+    """Return the nodes that are large enough for some bucket with a plain demand, and that it may use."""
+    capacity = state.fleet.matrix.capacity
+    wanted = np.zeros(len(capacity), np.bool_)
+    for shape in work.counted(queue_shapes(state).shapes, 20 + len(capacity) // 50):
+        if shape.demand is not None and shape.columns:
+            is_large_enough = (capacity[:, shape.columns] >= shape.needs.min(axis=1)).all(axis=1)
+            wanted |= usable_nodes(state, shape.demand) & is_large_enough
+    return wanted
+
+
+def scanned_slots(
+    state: State, run: Run, order: OrderBounds, avoided: Mask | None, depth: int
+) -> Iterator[int]:
+    """Yield every bucket that a scan to this depth may reach, if no grant takes an `avoided` node."""
     buckets = state.queue.buckets
     always_counts = partial(heads.always_counts, state)
     if not state.rules.backfill_lanes:
         yield from order.slots_within(depth, buckets.plannable_slots(), always_counts)
         return
-    for slots in Competitors(state, _footprint(state, run)).groups:
+    for slots in Competitors(state, _footprint(state, run, avoided)).groups:
         if len(slots) <= depth or not _is_one_lane(state, slots):
             yield from slots.tolist()
             continue
@@ -37,13 +51,16 @@ def scanned_slots(state: State, run: Run, order: OrderBounds, depth: int) -> Ite
         yield from order.slots_within(depth, mask, always_counts)
 
 
-def _footprint(state: State, run: Run) -> Footprint:
+def _footprint(state: State, run: Run, avoided: Mask | None) -> Footprint:
     """Return a footprint that covers those of all the grants, at any point of the run."""
     inputs = run.inputs
     kinds = np.unique(inputs.kinds).tolist()
     names = [state.quotas.names[row] for row in np.unique(inputs.quotas).tolist()]
     quotas = [row for name in work.counted(names, 5) for row in bounded_quotas(state, name)[-1:]]
-    nodes = _possible_nodes(state, run, kinds).nonzero()[0].tolist()
+    possible = _possible_nodes(state, run, kinds)
+    if avoided is not None:
+        possible &= ~avoided
+    nodes = possible.nonzero()[0].tolist()
     totals = {kind: sum(inputs.amounts[inputs.kinds == kind].tolist()) for kind in kinds}
     return Footprint(kinds, nodes, len(inputs.quotas), quotas, None if run.is_gang else totals)
 

@@ -120,6 +120,18 @@ def test_other_tenants_and_nodes_stay_on_the_fast_path(feature):
     assert harness.replicas.last_batched == 10
 
 
+def test_batch_stops_at_the_first_node_that_an_unplanned_request_could_use():
+    harness = Harness(now_ms=1)
+    _send(harness, node("east", cpu=100), allocate("a", cpu=10, duration_ms=HOUR_MS))
+    _send(harness, node("west", cpu=12), allocate("b", cpu=100, **WAITS))
+    request = allocate("other", cpu=1, priority=commands.LOW)
+    _send(harness, request)
+
+    grants = events_of(_send(harness, *[request] * 14), Granted)
+    assert [grant.node_id for grant in grants] == ["west"] * 11
+    assert harness.replicas.last_batched == 13, "only the request that makes the plan is slow"
+
+
 def test_short_grant_cannot_use_claimed_capacity():
     harness = Harness(now_ms=1)
     _send(harness, PREEMPTION, node("n1", cpu=10), allocate("a", cpu=5), node("n2", cpu=7))
