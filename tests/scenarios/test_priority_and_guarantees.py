@@ -410,7 +410,7 @@ CAUSES = {
     "gang short of its second kind": (
         "submit memory=5",
         "cpu=1 memory=2 --count 4 --gang",
-        "not enough memory: 8 requested, 4 GB available",
+        "8 GB of memory requested, 4 available",
     ),
 }
 

@@ -124,7 +124,7 @@ def test_pending_request_is_explained_listed_and_cancelled(tmp_path, run):
                 transport, "Allocator/Explain", allocator_pb2.ExplainRequest(request_id=request_id)
             )
             assert explanation.verdict == allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT
-            assert "cpu: 1 requested, 0 cores available" in explanation.blockers[0].message
+            assert "1 core requested, 0 available" in explanation.blockers[0].message
             listed = await call_rpc(
                 transport,
                 "Allocator/List",

@@ -385,7 +385,42 @@ def test_a_full_provider_is_named_and_leads_to_its_holders_and_waiters(site):
     ):
         main = site.visit(path, **params)
         line = main.locator(".shortage", has_text=f"{name}: 2 of 2 connections")
-        expect(line).to_contain_text("most held by holder")
+        expect(line).to_contain_text("; held by holder")
     line.get_by_role("link").click()
     expect(main.locator("tbody tr")).to_contain_text(["holder", "waiter"])
     expect(main.locator("tbody tr")).to_have_count(2)
+
+
+@pytest.mark.parametrize(("node_part", "sections"), [({}, 0), ({"cpu": 1000}, 1)])
+def test_nodes_are_discussed_only_for_a_request_that_needs_one(site, node_part, sections):
+    # The workflow of the fixture still holds some of the 100 connections.
+    request = site.submit(
+        "late", resources={"db_connections": 100_000} | node_part, wait_ms=HOUR_MS
+    )
+    main = site.visit("allocation", id=request)
+    expect(main.get_by_role("heading", name="Why it waits")).to_be_visible()
+    expect(main.get_by_role("heading", name="Nodes")).to_have_count(sections)
+
+
+@pytest.mark.parametrize(
+    ("period", "percents", "drawn"),
+    [
+        ("6h", [9, 1, 8, 2, 7, 3, 6, 4, 5, 10], "02456789"),
+        ("24h", [0, 0, 0, 5, 0, 0, 0, 0, 0, 100], "39"),
+    ],
+)
+def test_overview_draws_the_busiest_kinds_in_different_colors(site, period, percents, drawn):
+    trends = [
+        {"metric": metric, "kind": f"disk.d{number}", "values": [value, value]}
+        for number, percent in enumerate(percents)
+        for metric, value in (("capacity", 100), ("allocated", percent))
+    ]
+    data = {"start_ms": 0, "step_ms": 60_000, "trends": trends, "warnings": []}
+    body = encode({"data": data, "age_ms": 0, "lifetime_ms": 0})
+    with site.page.route("**/query/trends", lambda route: route.fulfill(body=body)):
+        chart = panel(site.visit("", range=period), "Utilization")
+        expect(chart.locator(".u-label")).to_have_text(["Time", *(f"disk.d{n}" for n in drawn)])
+        expect(chart).to_contain_text(f"{len(drawn)} of 10 kinds")
+        markers = chart.locator(".u-series:not(:first-child) .u-marker")
+        colors = markers.evaluate_all("all => all.map(each => each.style.borderColor)")
+    assert len(set(colors)) == len(drawn)

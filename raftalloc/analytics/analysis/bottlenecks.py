@@ -9,7 +9,7 @@ from raftalloc.analytics.analysis.budget_causes import name_budget_owner
 from raftalloc.analytics.analysis.capacity import Blocked, CapacityModel
 from raftalloc.analytics.analysis.history import History, View
 from raftalloc.analytics.analysis.remedies import Remedies
-from raftalloc.analytics.analysis.wording import describe_cause, split_name
+from raftalloc.analytics.analysis.wording import describe_cause_in, split_name
 from raftalloc.analytics.rollups.measures import BLOCKER, DAY_MS, MINUTE_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
@@ -55,7 +55,7 @@ def analyze(
         bottleneck.cause, bottleneck.kind = cause.type, cause.kind
         bottleneck.name, bottleneck.scope, bottleneck.gpu_models[:] = split_name(cause)
         bottleneck.providers[:] = remedies.rank_providers(cause)
-        bottleneck.description = describe_cause(cause)
+        bottleneck.description = describe_cause_in(model.inventory.fleet, cause)
         bottleneck.wait_seconds, bottleneck.rejections = wait_ms[key] / 1000, rejections[key]
         bottleneck.share = impacts[key] / impact
         if cause.type == BUDGET:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -20,7 +21,7 @@ from raftalloc.analytics.analysis.forecaster import (
 from raftalloc.analytics.analysis.history import History, View, unit_hours
 from raftalloc.analytics.analysis.projection import BudgetBalance, project
 from raftalloc.analytics.analysis.spending import read_patterns, read_recent_calls
-from raftalloc.analytics.analysis.wording import count_of, describe_cause
+from raftalloc.analytics.analysis.wording import count_of, describe_cause_in
 from raftalloc.analytics.rollups.capacity.causes import FLEET_CAUSES, QUOTA_CAUSES
 from raftalloc.analytics.rollups.capacity.inventory import ANY, Series, series_of
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS
@@ -117,20 +118,19 @@ def analyze(
 def _find_shortages(model: CapacityModel) -> dict[Series, set[str]]:
     """Return the descriptions of the present shortages. A quota's limit alone is none for the fleet."""
     view = model.history.view
+    describe = partial(describe_cause_in, model.inventory.fleet)
     found: dict[Series, set[str]] = defaultdict(set)
     for cause, shortage in set(model.present_shortages()):
         if shortage and cause.type not in QUOTA_CAUSES:
             for series in series_of(shortage.segment, shortage.cause.kind):
-                found[series].add(describe_cause(shortage.cause))
+                found[series].add(describe(shortage.cause))
         elif shortage and view.has_fleet:
             for series in series_of(shortage.segment, shortage.cause.kind):
-                found[series].add(
-                    f"{describe_cause(shortage.cause)}, besides the {describe_cause(cause)}"
-                )
+                found[series].add(f"{describe(shortage.cause)}, besides the {describe(cause)}")
         elif cause.kind and (
             cause.type in FLEET_CAUSES or (cause.type == QUOTA and not view.has_fleet)
         ):
-            found[Series(cause.kind, view.pool or ANY)].add(describe_cause(cause))
+            found[Series(cause.kind, view.pool or ANY)].add(describe(cause))
     return found
 
 

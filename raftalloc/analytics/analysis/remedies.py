@@ -19,6 +19,7 @@ from raftalloc.analytics.analysis.wording import (
     describe_cause,
     describe_remedy,
     describe_vector,
+    shorten_kind,
     split_name,
 )
 from raftalloc.analytics.rollups.capacity import causes
@@ -205,8 +206,9 @@ class Remedies:
         self, cause: Blocker, rows: Sequence[Blocked], members: float
     ) -> Bottleneck:
         increase = self._add_amount(cause, rows, members).increase
-        amount = describe_amount(cause.kind, increase)
-        text = f"add {amount} to {self.rank_providers(cause)[0]}, if it can serve that much"
+        provider = self.rank_providers(cause)[0]
+        kind = shorten_kind(cause.kind, self._inventory.fleet, [provider])
+        text = f"add {describe_amount(kind, increase)} to {provider}, if it can serve that much"
         return Bottleneck(increase=increase, suggestion=text)
 
     def _add_nodes(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from raftalloc.analytics.rollups import budget_scopes
 from raftalloc.analytics.rollups.capacity import causes
 from raftalloc.analytics.rollups.measures import OTHERS
-from raftalloc.core.model.quantities import GPU, Vector, display_unit, unit_scale
+from raftalloc.core.model.quantities import GPU, Vector, base_kind, display_unit, unit_scale
 from raftalloc.core.model.rejections import UNPRICED_MODEL
 from raftalloc.core.model.scheduling import blockers
 from raftalloc.core.model.scheduling.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.throttling import throttle
+from raftalloc.core.state.fleet.inventory import Fleet
 
 _NAMES_MAX: Final = 20
 _PROVIDERS_MAX: Final = 3
+_NAMED_BY_UNIT: Final = ("cpu", "gpu", "db_connections", "query_capacity", "api_quota")
+"""The kinds whose unit says what they are."""
+_COUNTED_UNITS: Final = ("cores", "GPUs", "connections", "units")
 _WORDING: Final = {
     blockers.RESOURCE: ("{kind} capacity", "add {amount}"),
     blockers.POOL: ("{kind} in pool {name}", "add {amount} to pool {name}"),
@@ -95,6 +99,12 @@ def describe_cause(cause: Blocker, owner: str = "") -> str:
     return f"{text} on {providers}" if providers else text
 
 
+def describe_cause_in(fleet: Fleet, cause: Blocker) -> str:
+    """Describe a cause, without a subtype that the names of its providers imply."""
+    kind = shorten_kind(cause.kind, fleet, causes.providers_of(cause))
+    return describe_cause(cause._replace(kind=kind))
+
+
 def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ()) -> str:
     if _is_unpriced(cause):
         return _describe_pricing(cause)
@@ -144,16 +154,32 @@ def _words(cause: Blocker) -> dict[str, str]:
     }
 
 
-def describe_amount(kind: str, amount: float, gpu_model: str = "") -> str:
-    """Format an amount as `2 A100 GPUs`, `1 core` or `8 GB of memory`."""
+def shorten_kind(kind: str, fleet: Fleet, suppliers: Iterable[str]) -> str:
+    """Drop a kind's subtype if naming its providers identifies it, as they offer no other."""
+    base = base_kind(kind)
+    if base not in _NAMED_BY_UNIT:
+        return kind
+    offered: set[str] = set()
+    for name in suppliers:
+        row = fleet.row(name)
+        if row < 0 or fleet.is_node[row] or not (provider := fleet.find(name)):
+            return kind
+        offered.update(each for each, _ in provider.capacity if base_kind(each) == base)
+    return base if offered == {kind} else kind
+
+
+def describe_quantity(kind: str, number: str, gpu_model: str = "") -> str:
+    """Add the unit to a formatted number: `2 A100 GPUs`, `1 connection` or `8 GB of memory`."""
     unit = display_unit(kind)
-    number = f"{amount:.2f}".rstrip("0").rstrip(".")
-    if unit in ("cores", "GPUs") and "." not in kind:
-        model = f"{gpu_model} " if gpu_model and kind == GPU else ""
-        return f"{number} {model}{unit[:-1] if amount == 1 else unit}"
-    if amount == 1 and unit == "connections":
-        unit = "connection"
-    return f"{number} {unit} of {kind}"
+    if number == "1" and unit in _COUNTED_UNITS:
+        unit = unit.removesuffix("s")
+    model = f"{gpu_model} " if gpu_model and kind == GPU else ""
+    return f"{number} {model}{unit}" + ("" if kind in _NAMED_BY_UNIT else f" of {kind}")
+
+
+def describe_amount(kind: str, amount: float, gpu_model: str = "") -> str:
+    """Describe an amount that is given in display units, to two decimals."""
+    return describe_quantity(kind, f"{amount:.2f}".rstrip("0").rstrip("."), gpu_model)
 
 
 def describe_vector(amounts: Vector, gpu_model: str = "") -> str:

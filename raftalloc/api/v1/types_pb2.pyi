@@ -806,8 +806,8 @@ class Shortage(_message.Message):
     id: _builtins.str
     """Selects its requests in ListQueue. It changes with the set of suppliers."""
     message: _builtins.str
-    """The whole shortage in words, such as "postgresql: 20 of 20 connections, 7 waiting, longest 18m;
-    most held by etl".
+    """The whole shortage in words, such as "postgresql: 20 of 20 connections in use, 7 waiting,
+    longest 18m; most held by etl".
     """
     subject: _builtins.str
     """The start of `message`, which names the suppliers or the quota."""
@@ -825,7 +825,9 @@ class Shortage(_message.Message):
     partial: _builtins.bool
     """Whether the queue has over 1,000 different requests, so that not all were examined."""
     most_held_by: _builtins.str
-    """The agent type that holds the most. Empty if tenants that the caller may not see hold more."""
+    """The agent type that holds the most, or the first by name of those that tie. Empty if tenants
+    that the caller may not see hold more.
+    """
     waiting_agents_count: _builtins.int
     """For a per-agent limit, the number of agents that wait, and the one with the most requests. The
     explanation of a request counts only the requests of its own agent.

@@ -76,6 +76,20 @@ class Holder(NamedTuple):
     is_unbounded: bool
 
 
+class LargestAgentTypes(NamedTuple):
+    """The agent types that hold the most of a resource.
+
+    Attributes:
+        names: Sorted. Hidden agent types count as one, which comes last and is named "".
+        amount: The amount that each of them holds.
+        hold_all: Whether no other agent type holds any.
+    """
+
+    names: tuple[str, ...] = ()
+    amount: int = 0
+    hold_all: bool = False
+
+
 def find_shortage(
     state: State, command: Allocate, origin: Origin, rejection: Rejection
 ) -> ScarceKind | None:
@@ -135,18 +149,26 @@ def largest_holders(
     return [_summarize(state, rows[mask], amounts[mask]) for mask in masks]
 
 
-def largest_agent_type(state: State, shortage: ScarceKind, view: TenantView | None) -> str | None:
-    """Return the agent type that holds the most, or None. All hidden ones count as one, named ""."""
+def largest_agent_types(
+    state: State, shortage: ScarceKind, view: TenantView | None
+) -> LargestAgentTypes:
+    """Return the agent types that tie for holding the most."""
     work.spend(scan_cost(state))
     rows, amounts = _holdings(state, shortage, view=None)
     if not len(rows):
-        return None
+        return LargestAgentTypes()
     types = state.allocations.table.columns["agent_type"][rows].astype(np.int64)
     hidden = int(types.max()) + 1
     if view is not None:
         types[~view.allocation_mask(rows)] = hidden
-    largest = int(_sum_by(types, amounts).argmax())
-    return "" if largest == hidden else state.strings.text(largest)
+    totals = _sum_by(types, amounts)
+    tied = np.flatnonzero(totals == totals.max()).tolist()
+    names = sorted(state.strings.text(each) for each in work.counted(tied, 1) if each != hidden)
+    return LargestAgentTypes(
+        names=(*names, "") if hidden in tied else tuple(names),
+        amount=int(totals.max()),
+        hold_all=len(tied) == np.count_nonzero(totals),
+    )
 
 
 def _sum_by(groups: Column, amounts: Column) -> Column:

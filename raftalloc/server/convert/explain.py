@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.analytics.analysis.wording import describe_names
+from raftalloc.analytics.analysis.wording import describe_names, describe_quantity, shorten_kind
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.codec.entries import decode_block
 from raftalloc.core.decide.allocations import to_queued
@@ -19,7 +19,6 @@ from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import AWAITING_NODE, Granted, Preempting
 from raftalloc.core.model.quantities import (
     NODE,
-    display_unit,
     format_quantity,
     kind_scope,
     unit_scale,
@@ -92,7 +91,7 @@ def for_request(
     """Explain the outcome that a request would have if submitted now."""
     result = explain.explain(state, command, principal=principal, view=view)
     if durations.check_request(state, command):  # No change to the fleet would admit it.
-        return build_response(result, records.BlockerSets((), ()), index)
+        return build_response(state, result, records.BlockerSets((), ()), index)
     return _respond(state, as_queued(state, command, principal), result, index)
 
 
@@ -115,15 +114,21 @@ def _respond(
     state: State, queued: Queued, result: records.Explanation, index: int
 ) -> allocator_pb2.ExplainResponse:
     """Build the response, and name the request's providers: the rest of the fleet may have plenty."""
-    response = build_response(result, _analyze(state, queued), index)
+    response = build_response(state, result, _analyze(state, queued), index)
     for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
         if blocker.code == explain.NO_PROVIDER and not blocker.alternative:
             rows = fleet_shortage(state, queued, blocker.kind).supplier_rows
-            if names := describe_names(
-                sorted(state.fleet.ids[row] for row in rows), NODES_NAMED_MAX
-            ):
-                blocker.message = blocker.message.replace("the fleet", names, 1)
+            if providers := sorted(state.fleet.ids[row] for row in rows):
+                blocker.message = _describe_providers(state, blocker, providers)
     return response
+
+
+def _describe_providers(state: State, blocker: allocator_pb2.Blocker, providers: list[str]) -> str:
+    kind = shorten_kind(blocker.kind, state.fleet, providers)
+    requested = describe_quantity(kind, format_quantity(kind, blocker.asked))
+    available = format_quantity(kind, blocker.available)
+    names = describe_names(providers, NODES_NAMED_MAX)
+    return f"{requested} requested, {available} available on {names}"
 
 
 def _analyze(state: State, queued: Queued) -> records.BlockerSets:
@@ -145,7 +150,7 @@ def for_migration(
     result = explain_move(state, command.allocation_id, live.node_id, command.to)
     if result is None:
         return None
-    return build_response(result.explanation, result.blocker_sets, index)
+    return build_response(state, result.explanation, result.blocker_sets, index)
 
 
 def explain_decision(
@@ -164,7 +169,7 @@ def explain_decision(
         return allocator_pb2.ExplainResponse(
             index=record.index, decision=decision
         ).SerializeToString()
-    response = build_response(record.explanation, record.blockers, record.index)
+    response = build_response(state, record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
     # A migration or reservation preempts under an internal claim ID, which callers cannot look up.
     # Report the ID of the migrating allocation or the reservation instead.
@@ -177,7 +182,7 @@ def explain_decision(
 
 
 def build_response(
-    result: records.Explanation, blocker_sets: records.BlockerSets, index: int
+    state: State, result: records.Explanation, blocker_sets: records.BlockerSets, index: int
 ) -> allocator_pb2.ExplainResponse:
     """Convert an explanation, adding blocker sets and remedies unless the request fits."""
     response = responses.explanation_to_proto(result, index)
@@ -188,7 +193,11 @@ def build_response(
     blockers_of_sets = (blocker_set.blockers for blocker_set in response.sets)
     for blocker in chain(response.blockers, *blockers_of_sets):
         blocker.message = _describe_blocker(blocker)
-    response.changes.extend(map(_change_to_proto, blocker_sets.changes))
+    for change in blocker_sets.changes:
+        suppliers = [change.subject] if change.what in (records.FREE, records.GROW) else []
+        response.changes.append(
+            _change_to_proto(change, shorten_kind(change.kind, state.fleet, suppliers))
+        )
     node_additions = [
         (message, change)
         for message, change in zip(response.changes, blocker_sets.changes, strict=True)
@@ -196,7 +205,7 @@ def build_response(
     ]
     # One node must have all the missing kinds, so only the first remedy says to add it.
     for message, change in node_additions[1:]:
-        message.message = f"give the new node {_format_amount(change)}"
+        message.message = f"give the new node {_format_amount(change, change.kind)}"
     return response
 
 
@@ -211,20 +220,15 @@ def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
     return blocker.message
 
 
-def _format_amount(change: records.Change) -> str:
+def _format_amount(change: records.Change, kind: str) -> str:
     """Format a remedy's amount: `3 cores`, `2 GB of memory`, or `1.5h of gpu` for a budget."""
-    kind = change.kind
     if change.card_mib:
         return f"a GPU with at least {-(-change.card_mib // unit_scale('memory'))} GB of memory"
     if change.what == records.RAISE_BUDGET:
         _, unit = budget_unit(kind)
         amount = f"{format_unit_seconds(kind, change.amount)} {unit}".rstrip()
         return f"{amount} of {kind}"
-    number = format_quantity(kind, change.amount)
-    unit = display_unit(kind)
-    if number == "1" and unit in ("cores", "GPUs", "connections", "units"):
-        unit = unit.removesuffix("s")
-    return f"{number} {unit}" if kind in ("cpu", "gpu") else f"{number} {unit} of {kind}"
+    return describe_quantity(kind, format_quantity(kind, change.amount))
 
 
 def _remedy_template(change: records.Change) -> str:
@@ -236,9 +240,10 @@ def _remedy_template(change: records.Change) -> str:
     return _QUOTA_RULE_REMEDIES.get(change.rule, _REMEDIES[change.what])
 
 
-def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
+def _change_to_proto(change: records.Change, shown_kind: str = "") -> allocator_pb2.Change:
+    """Convert a remedy. `shown_kind` replaces the name of its kind in the amount."""
     kind = change.kind
-    amount = _format_amount(change) if kind else ""
+    amount = _format_amount(change, shown_kind or kind) if kind else ""
     plural = "s" if change.amount > 1 else ""
     message = _remedy_template(change).format(
         subject=change.subject or "the fleet",

@@ -10,6 +10,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.analytics.analysis.wording import describe_quantity
 from raftalloc.api.node_values import from_layer
 from raftalloc.api.v1 import (
     allocator_pb2,
@@ -22,7 +23,7 @@ from raftalloc.core import work
 from raftalloc.core.model import records, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, READY, QueueSet
-from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
+from raftalloc.core.model.quantities import GPU, format_quantity, unit_scale
 from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.core.model.rejections.messages import describe_unready, suggest_return
 from raftalloc.core.model.rejections.record import UnreadyNode
@@ -449,12 +450,8 @@ def _describe_shortage(record: records.Blocker, subject: str) -> str:
             f"{requested} of {record.kind} requested, more than some nodes have; "
             f"the most on one node is {available}"
         )
-    unit = display_unit(record.kind)
-    if available == "1" and unit in ("cores", "GPUs", "connections", "units"):
-        unit = unit.removesuffix("s")
-    return (
-        f"{subject}: not enough {record.kind}: {requested} requested, {available} {unit} available"
-    )
+    amount = describe_quantity(record.kind, requested)
+    return f"{subject}: {amount} requested, {available} available"
 
 
 def _describe_node_filter(record: records.Blocker) -> str:

@@ -5,11 +5,16 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.analytics.analysis.wording import describe_names
+from raftalloc.analytics.analysis.wording import (
+    count_of,
+    describe_names,
+    describe_quantity,
+    shorten_kind,
+)
 from raftalloc.api.v1 import types_pb2
-from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
+from raftalloc.core.model.quantities import format_quantity, unit_scale
 from raftalloc.core.model.rejections import NUMBER_MAX
-from raftalloc.core.query.holders import largest_agent_type
+from raftalloc.core.query.holders import largest_agent_types
 from raftalloc.core.query.shortages import Survey, Waiters, supplier_pools
 from raftalloc.core.quota import checks
 from raftalloc.core.state.quotas.tenancy import Agent, agent_of
@@ -20,13 +25,14 @@ if TYPE_CHECKING:
     from raftalloc.api.v1.queue_pb2 import GetQueueResponse
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.query.holders import ScarceKind
+    from raftalloc.core.query.holders import LargestAgentTypes, ScarceKind
     from raftalloc.core.query.shortages import Usage
     from raftalloc.core.state.root import State
 
 LINES_MAX: Final = 10
 _SUPPLIERS_NAMED_MAX: Final = 3
 _SUPPLIERS_LISTED_MAX: Final = 100
+_HOLDERS_NAMED_MAX: Final = 3
 _RULE_SUBJECTS: Final = {
     checks.BORROWING: "quota {} with borrowing",
     checks.AGENT: "per-agent limit of quota {}",
@@ -35,7 +41,6 @@ _RULE_SUBJECTS: Final = {
     checks.WORKFLOW_BUDGET: "workflow budget of quota {}",
     checks.DELEGATION: "budget delegated from quota {}",
 }
-_NAMED_BY_UNIT: Final = ("cpu", "gpu", "db_connections")
 
 
 def add_to_queue(
@@ -114,19 +119,17 @@ def _to_proto(
         amounts = f"too little {shortage.kind} left"
     elif shortage.rule in checks.AGENT_RULES:
         line.capacity = usage.capacity
-        amounts = _describe_capacity(shortage, usage.capacity)
+        amounts = _describe_capacity(state, shortage, usage.capacity)
         if requester:
             own = shortage._replace(agent_id=requester)
             line.holders.CopyFrom(scan_holders(state, own, requester, view))
     else:
         line.used, line.capacity, line.reserved = (min(each, NUMBER_MAX) for each in usage)
-        amounts = _describe_usage(shortage, usage)
+        amounts = _describe_usage(state, shortage, usage)
         line.holders.CopyFrom(scan_holders(state, shortage, requester, view))
-        agent_type = largest_agent_type(state, shortage, view)
-        line.most_held_by = agent_type or ""
-        is_obvious = shortage.quota and agent_type == shortage.quota
-        if agent_type is not None and not is_obvious:
-            held_by = f"; most held by {agent_type or 'other tenants'}"
+        largest = largest_agent_types(state, shortage, view)
+        line.most_held_by = next(iter(largest.names), "")
+        held_by = _describe_holders(shortage, largest)
     line.message = f"{line.subject}: {amounts}{_describe_waits(line, view)}{held_by}"
     return line
 
@@ -143,23 +146,39 @@ def _describe_subject(state: State, shortage: ScarceKind) -> str:
     return f"{len(rows):,} nodes" + (f" in pool {pool}" if pool and not others else "")
 
 
-def _describe_usage(shortage: ScarceKind, usage: Usage) -> str:
+def _describe_usage(state: State, shortage: ScarceKind, usage: Usage) -> str:
     used = _format_amount(shortage.kind, usage.used)
-    text = f"{used} of {_describe_capacity(shortage, usage.capacity)}"
+    text = f"{used} of {_describe_capacity(state, shortage, usage.capacity)} in use"
     if usage.reserved:
         text += f" and {_format_amount(shortage.kind, usage.reserved)} reserved"
     return text
 
 
-def _describe_capacity(shortage: ScarceKind, amount: int) -> str:
+def _describe_capacity(state: State, shortage: ScarceKind, amount: int) -> str:
     """Format an amount as `20 connections`, `8 A100 GPUs` or `100 GB of disk.ssd`."""
+    if not shortage.kind:
+        return count_of(amount, "allocation")
     kind, _, model = shortage.kind.partition(":")
-    number = _format_amount(kind, amount)
-    unit = display_unit(kind) if kind else "allocations"
-    if number == "1" and unit in ("cores", "GPUs", "connections", "units", "allocations"):
-        unit = unit.removesuffix("s")
-    suffix = f"of {kind}" if kind and kind not in _NAMED_BY_UNIT else ""
-    return " ".join(filter(None, (number, model or " or ".join(shortage.models), unit, suffix)))
+    suppliers = (state.fleet.ids[row] for row in shortage.supplier_rows)
+    return describe_quantity(
+        shorten_kind(kind, state.fleet, suppliers),
+        _format_amount(kind, amount),
+        model or " or ".join(shortage.models),
+    )
+
+
+def _describe_holders(shortage: ScarceKind, largest: LargestAgentTypes) -> str:
+    """Name the largest holder, or all that tie. A quota's own agent type goes without saying."""
+    if not largest.names or (shortage.quota and largest.names == (shortage.quota,)):
+        return ""
+    names = [name or "other tenants" for name in largest.names]
+    verb = "held" if largest.hold_all else "most held"
+    if len(names) == 1:
+        return f"; {verb} by {names[0]}"
+    if len(names) > _HOLDERS_NAMED_MAX:
+        names[_HOLDERS_NAMED_MAX:] = [f"{len(names) - _HOLDERS_NAMED_MAX:,} more"]
+    amount = _format_amount(shortage.kind, largest.amount)
+    return f"; {verb} by {', '.join(names[:-1])} and {names[-1]}, {amount} each"
 
 
 def _format_amount(kind: str, amount: int) -> str:

@@ -356,7 +356,7 @@ def test_a_wait_for_quota_is_a_shortage_of_the_quota_only():
         ),
         (
             {"db_connections": 30_000},
-            "add 30 connections of db_connections to db, if it can serve that much",
+            "add 30 connections to db, if it can serve that much",
         ),
         ({"gpu": 16_000}, "correct the requests, or add a node that matches them (16 GPUs)"),
         (

@@ -52,8 +52,8 @@ def rank(log, **options):
 def test_replay_predicts_the_effect_of_enlarging_the_full_provider(style, run):
     log = record(style)
     first, second = rank(log)
-    assert first.description.endswith("capacity on postgresql")
-    assert "to postgresql" in first.suggestion
+    assert first.description == "db_connections capacity on postgresql"
+    assert first.suggestion == "add 20 connections to postgresql, if it can serve that much"
     assert first.increase == 20
     assert second.providers == ["elasticsearch"]
     effect = run(replay_relief(log, first, EPOCH_MS))

@@ -16,7 +16,7 @@ from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.convert.events import detail_json
 from raftalloc.server.convert.explain import _change_to_proto, for_request
 from tests.core.support import specimens
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -341,7 +341,7 @@ def test_every_event_type_converts_to_json():
     [
         (records.FREE, "cpu", 3000, "release 3 cores on x"),
         (records.FREE, "gpu", 1000, "release 1 GPU on x"),
-        (records.FREE, "db_connections", 1000, "release 1 connection of db_connections on x"),
+        (records.FREE, "db_connections", 1000, "release 1 connection on x"),
         (records.GROW, "disk.nvme", 1536, "add 1.5 GB of disk.nvme to x"),
         (records.RAISE_BUDGET, "gpu", 5_400_000, "raise the budget of x by 1.5h of gpu"),
     ],
@@ -349,3 +349,23 @@ def test_every_event_type_converts_to_json():
 def test_remedies_put_the_unit_after_the_amount(action, kind, amount, message):
     change = records.Change(what=action, subject="x", kind=kind, amount=amount)
     assert _change_to_proto(change).message == message
+
+
+@pytest.mark.parametrize(
+    ("offered", "amount"),
+    [
+        (["db_connections.orders"], "4 connections"),
+        (["db_connections.orders", "query_capacity.orders"], "4 connections"),
+        (["db_connections.orders", "db_connections.ads"], "4 connections of db_connections.orders"),
+        (["db_connections.orders", "db_connections"], "4 connections of db_connections.orders"),
+    ],
+)
+def test_subtype_is_named_only_if_its_provider_offers_another(offered, amount):
+    request = allocate(**{"db_connections.orders": 4000})
+    harness = Harness(provider("pg", **dict.fromkeys(offered, 4000)), request)
+    response = for_request(harness.state, request, "local", 0)
+    assert [each.message for each in response.blockers] == [
+        f"{amount} requested, 0 available on pg"
+    ]
+    assert [each.message for each in response.changes] == [f"release {amount} on pg"]
+    assert response.changes[0].kind == "db_connections.orders"

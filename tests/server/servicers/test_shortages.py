@@ -21,12 +21,15 @@ FLEET = (
     provider("postgresql", db_connections=20_000),
     provider("redis", db_connections=200_000),
     provider("orders", **{"db_connections.orders": 20_000}),
+    provider("maps", **{"api_quota.maps": 20_000, "query_capacity.maps": 20_000}),
+    provider("warehouse", **{"db_connections.read": 20_000, "db_connections.write": 20_000}),
+    node("store", **{"disk.ssd": 20_480}),
     allocate("cache", db_connections=100_000, gpu=3000, gpu_models=("T4",)),
 )
 POSTGRESQL = {"db_connections": 10_000, "terms": PlacementSpec(providers=("postgresql",))}
 A100 = {"gpu": 1000, "gpu_models": ("A100",)}
 WAITS = "3 waiting, longest 18m"
-HELD = f"{WAITS}; most held by etl"
+HELD = f"{WAITS}; held by etl"
 
 
 def jobs(count, /, **demand):
@@ -44,25 +47,28 @@ def lines(*commands):
     ("demand", "expected"),
     [
         (POSTGRESQL | {"cpu": 1000}, "postgresql: 20 of 20 connections"),
+        ({"db_connections.orders": 10_000}, "orders: 20 of 20 connections"),
+        ({"api_quota.maps": 10_000}, "maps: 20 of 20 requests/min"),
         (
-            {"db_connections.orders": 10_000},
-            "orders: 20 of 20 connections of db_connections.orders",
+            {"db_connections.read": 10_000},
+            "warehouse: 20 of 20 connections of db_connections.read",
         ),
+        ({"disk.ssd": 10_240}, "store: 20 of 20 GB of disk.ssd"),
         ({"cpu": 7000}, "box: 14 of 16 cores"),
         ({"cpu": 2000, "count": 3, "gang": True}, "box: 12 of 16 cores"),
         (A100, "box: 2 of 2 A100 GPUs"),
     ],
 )
 def test_line_names_the_suppliers_and_only_their_holders(demand, expected):
-    assert lines(*jobs(5, **demand)) == [f"{expected}, {HELD}"]
+    assert lines(*jobs(5, **demand)) == [f"{expected} in use, {HELD}"]
 
 
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"limits": {"cpu": 1}}, f"quota org: 1 of 1 core, {HELD}"),
-        ({"limits": {"gpu:a100": 1}}, f"quota org: 1 of 1 a100 GPU, {HELD}"),
-        ({"allocations_max": 1}, f"quota org: 1 of 1 allocation, {HELD}"),
+        ({"limits": {"cpu": 1}}, f"quota org: 1 of 1 core in use, {HELD}"),
+        ({"limits": {"gpu:a100": 1}}, f"quota org: 1 of 1 a100 GPU in use, {HELD}"),
+        ({"allocations_max": 1}, f"quota org: 1 of 1 allocation in use, {HELD}"),
         (
             {"agent_limits": {"cpu": 1}},
             "per-agent limit of quota org: 1 core, 3 waiting from etl, longest 18m",
@@ -72,6 +78,26 @@ def test_line_names_the_suppliers_and_only_their_holders(demand, expected):
 def test_line_names_the_rule_of_a_quota(settings, expected):
     quotas = set_quota("org", **settings), set_quota("etl", parent="org")
     assert lines(*quotas, *jobs(4, cpu=1000, **A100)) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("holdings", "expected"),
+    [
+        ({"web": 20}, "held by web"),
+        ({"web": 11, "etl": 9}, "most held by web"),
+        ({"web": 10, "etl": 10}, "held by etl and web, 10 each"),
+        ({"web": 8, "etl": 8, "ads": 4}, "most held by etl and web, 8 each"),
+        ({"web": 6, "etl": 6, "ads": 6}, "held by ads, etl and web, 6 each"),
+        (dict.fromkeys("edcba", 4), "held by a, b, c and 2 more, 4 each"),
+    ],
+)
+def test_line_names_the_holders_that_tie(holdings, expected):
+    held = [
+        allocate(team, **POSTGRESQL | {"db_connections": amount * 1000})
+        for team, amount in holdings.items()
+    ]
+    (line,) = lines(*held, *jobs(3, **POSTGRESQL))
+    assert line.endswith(f"{WAITS}; {expected}")
 
 
 def customers_at_their_limit(**counts):
@@ -124,28 +150,34 @@ def test_only_the_agents_own_work_overtakes_at_a_per_agent_limit():
 def test_line_names_the_holders_of_a_sum_of_subtypes():
     quotas = set_quota("org", limits={"db_connections.*": 10}), set_quota("etl", parent="org")
     found = lines(*quotas, *jobs(4, **{"db_connections.orders": 10_000}))
-    assert found == [f"quota org: 10 of 10 connections of db_connections.*, {HELD}"]
+    assert found == [f"quota org: 10 of 10 connections of db_connections.* in use, {HELD}"]
 
 
 def test_line_says_that_a_provider_is_out_of_service():
     found = lines(Cordon("postgresql"), *jobs(3, **POSTGRESQL))
-    assert found == [f"postgresql (not ready): 0 of 20 connections, {WAITS}"]
+    assert found == [f"postgresql (not ready): 0 of 20 connections in use, {WAITS}"]
 
 
 def test_line_separates_reserved_from_used():
     booking = reserve(cpu=8000, start_ms=1000, duration_ms=HOUR_MS)
-    assert lines(booking, *jobs(4, cpu=8000)) == [f"box: 8 of 16 cores and 8 reserved, {HELD}"]
+    assert lines(booking, *jobs(4, cpu=8000)) == [
+        f"box: 8 of 16 cores in use and 8 reserved, {HELD}"
+    ]
 
 
 def test_long_queue_hides_no_other_shortage(monkeypatch):
     monkeypatch.setattr(survey, "BUCKETS_MAX", 4)
     sizes = [allocate(cpu=9000 + extra, wait_ms=HOUR_MS) for extra in range(20)]
-    assert f"postgresql: 20 of 20 connections, at least {HELD}" in lines(
+    assert f"postgresql: 20 of 20 connections in use, at least {HELD}" in lines(
         *sizes, *jobs(5, **POSTGRESQL)
     )
 
 
-def test_tenant_sees_only_its_own_holders_and_waiters():
+@pytest.mark.parametrize(
+    ("own", "other", "held_by"),
+    [(5, 15, "most held by other tenants"), (10, 10, "held by risk and other tenants, 10 each")],
+)
+def test_tenant_sees_only_its_own_holders_and_waiters(own, other, held_by):
     async def connect(client, team, name, amount):
         request = allocator_pb2.AllocateRequest(
             agent_id=f"{team}-{name}",
@@ -165,9 +197,9 @@ def test_tenant_sees_only_its_own_holders_and_waiters():
                 )
             )
         await connect(risk, "risk", "redis", 20)
-        await connect(risk, "risk", "postgresql", 5)
+        await connect(risk, "risk", "postgresql", own)
         for _ in range(2):
-            await connect(trading, "trading", "postgresql", 15)
+            await connect(trading, "trading", "postgresql", other)
         queued = await connect(risk, "risk", "postgresql", 5)
         await connect(risk, "risk", "redis", 1)
         queue = await risk.queue.get_queue(queue_pb2.GetQueueRequest(with_shortages=True))
@@ -176,8 +208,10 @@ def test_tenant_sees_only_its_own_holders_and_waiters():
         )
         (line,) = answer.shortages
         assert "trading" not in f"{queue}{answer}"
-        assert line.message.startswith("postgresql: 20 of 20 connections, 1 of yours waiting")
-        assert line.message.endswith("most held by other tenants")
+        assert line.message.startswith(
+            "postgresql: 20 of 20 connections in use, 1 of yours waiting"
+        )
+        assert line.message.endswith(f"; {held_by}")
         for holders in (line.holders, answer.holders, queued.why.holders):
             assert [each.agent_id for each in holders.agents] == ["risk-postgresql"]
         page = await risk.queue.list_queue(

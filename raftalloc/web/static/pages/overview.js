@@ -4,7 +4,7 @@ import { DAY, HOUR, capitalize, count, duration, isBilled, number, percent, sort
 import { atParam, navigate, url } from "../router.js";
 import { query } from "../store.js";
 import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, queryBottlenecks, spentShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
-import { chart } from "../widgets/chart.js";
+import { COLORS, chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
 import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
@@ -173,14 +173,26 @@ function history({ start_ms, step_ms, trends, warnings }, totals) {
   const kinds = sortKinds(trends.filter((trend) => trend.metric === "capacity").map((trend) => trend.kind));
   if (isScoped() && !kinds.length) return empty("Your role does not show the fleet's history. Trends has your own usage.");
   if (!kinds.length) return empty("There is no history yet.", totals?.nodes_total === 0 && REGISTER);
-  const series = kinds.map((kind) => {
+  const all = kinds.map((kind) => {
     const allocated = find("allocated", kind) ?? [];
     const values = find("capacity", kind).map((capacity, step) => (capacity ? Math.round((100 * (allocated[step] ?? 0)) / capacity) : null));
     return { label: kind, values };
   });
   const onpick = (ms) => navigate(url("fleet", { at: atParam(ms) }));
+  const series = busiest(all);
   const label = "Utilization of each resource kind";
-  return [chart({ label, startMs: start_ms, stepMs: step_ms, series, suffix: "%", max: 100, onpick }), notes(warnings)];
+  const omitted = all.length > series.length && h("p.footnote", `Showing the busiest: ${series.length} of ${all.length} kinds. `, link("trends", {}, "Trends"), " has the others.");
+  return [chart({ label, startMs: start_ms, stepMs: step_ms, series, suffix: "%", max: 100, onpick }), omitted, notes(warnings)];
+}
+
+/** If there are more series than colors, keeps the busiest in their order, and none that is idle beside them. */
+function busiest(series) {
+  if (series.length <= COLORS) return series;
+  const peak = ({ values }) => Math.max(0, ...values);
+  const total = ({ values }) => sum(values, (value) => value ?? 0);
+  const used = series.filter(peak);
+  const kept = (used.length ? used : series).toSorted((a, b) => peak(b) - peak(a) || total(b) - total(a)).slice(0, COLORS);
+  return series.filter((each) => kept.includes(each));
 }
 
 function topBottleneck({ bottlenecks: [top, ...others] }) {

@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { DAY, compact, number, sum, tick, time } from "../format.js";
 
-const COLORS = 8;
+export const COLORS = 8;
 const TICK_SECONDS = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 10080, 20160, 43200, 129600].map((minutes) => minutes * 60);
 
 /**

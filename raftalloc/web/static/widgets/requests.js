@@ -169,6 +169,7 @@ export function explanationView(explanation) {
   const section = (title, content) => h("div.section", h("h3", title), content);
   const list = (texts) => h("ul", texts.map((text) => h("li", capitalize(text))));
   const causes = verdict === "MUST_WAIT" ? reasons(explanation) : [];
+  const nodes = nodeFilters(explanation);
   return h(
     "div.explanation",
     explanation.shortages.map((each) => h("div", shortageLine(each), holderTable(each))),
@@ -184,11 +185,13 @@ export function explanationView(explanation) {
     causes.length > 0 && section("Why it waits", list(causes)),
     changes.length > 0 && section("Smallest change that would admit it", list(changes.map(({ message }) => message))),
     estimate && section("Estimated start", estimateView(estimate)),
-    section("Nodes", nodeFilters(explanation)),
+    nodes && section("Nodes", nodes),
   );
 }
 
+/** Says how many nodes can hold a request. Returns null if none was examined, as for a request that needs no node. */
 export function nodeFilters({ filtered, feasible_count, nodes_count }) {
+  if (!feasible_count && !Object.keys(filtered).length) return null;
   const excluded = Object.entries(filtered).filter(([, nodes]) => nodes);
   const causes = excluded.map(([filter, nodes]) => `${number(nodes)} by ${filter}`).join(", ");
   return h("p", `${number(feasible_count)} of ${count(nodes_count, "node")} can hold it.`, causes && ` Ruled out: ${causes}.`);

@@ -96,7 +96,7 @@ def test_explain_names_the_shared_reservation_that_a_request_waits_for(cli, crea
     created = create("w --nodes all --standing --type risk")
     cli("submit cpu=8 -a risk_1 --count 2")
     text = cli("explain cpu=1 -a risk_2", Exit.FAILURE).stdout
-    assert f"reservation {created['id']}: not enough cpu" in text
+    assert f"reservation {created['id']}: 1 core requested, 0 available" in text
     later = create("w cpu=1 --on-trigger go --duration 1h")
     text = cli(f"explain cpu=1 --reservation {later['id']}", Exit.FAILURE).stdout
     assert f"reservation {later['id']} is not open" in text
