@@ -208,7 +208,7 @@ def _with_connection(
         stale: bool = False,
         **values: object,
     ) -> None:
-        as_json |= _is_json(output_format)
+        as_json |= _select_format(output_format)
         with exit_on_error(as_json=as_json, command=run):
             found = find_cluster(cluster_config, endpoint)
             connection = Connection(
@@ -257,19 +257,21 @@ def local_command(command: Callable[..., None]) -> Callable[..., None]:
     ]
 
     def run(*, as_json: bool, output_format: str, **values: object) -> None:
-        as_json |= _is_json(output_format)
+        as_json |= _select_format(output_format)
         with exit_on_error(as_json=as_json, command=run):
             command(as_json=as_json, **group_arguments(parameters, values))
 
     return with_flat_signature(run, command, parameters, _OUTPUT_OPTIONS)
 
 
-def _is_json(output_format: str) -> bool:
+def _select_format(output_format: str) -> bool:
+    """Apply `--output`, and return whether it asks for JSON."""
     name = output_format.removeprefix("=").lower()  # The parser keeps the `=` of `-o=json`.
     if name not in ("json", "table", "wide"):
         raise typer.BadParameter(
-            f"{name!r} is not supported; use json or table", param_hint="--output"
+            f"{name!r} is not supported; use json, table or wide", param_hint="--output"
         )
+    output.wide.set(name == "wide")
     return name == "json"
 
 

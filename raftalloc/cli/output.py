@@ -3,6 +3,9 @@
 JSON mirrors the API messages: times in milliseconds, amounts in canonical units (docs/api.md), and
 enum values without their prefix. Tables use display units, such as cores. Errors go to stderr, or
 with --json to stdout as `{"error": ...}`.
+
+On a terminal, output is *brief*: tables fit the window, and times and money are rounded. Scripts may
+read a pipe or file, so those get every column and exact values, as does `-o wide`.
 """
 
 from __future__ import annotations
@@ -11,13 +14,17 @@ import json
 import os
 import shutil
 import sys
+import time
+from contextvars import ContextVar
 from datetime import UTC, datetime
-from decimal import Decimal
+from decimal import ROUND_HALF_UP, Decimal
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.json_form import to_json
 from raftalloc.cli.table import Table
+from raftalloc.cli.table_layout import lay_out
+from raftalloc.cli.wrapping import wrap
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import (
     Compacted,
@@ -33,6 +40,7 @@ from raftalloc.errors import (
     Unavailable,
     spell_wait,
 )
+from raftalloc.values.times import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from raftalloc.values.times import format_duration as format_duration
 
 if TYPE_CHECKING:
@@ -46,6 +54,12 @@ if TYPE_CHECKING:
 PIPE_WIDTH: Final = 200
 """Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
 _TERMINAL_OVERRIDES: Final = ("FORCE_COLOR", "TTY_COMPATIBLE")
+_CENT: Final = Decimal("0.01")
+_ROUNDING_STEPS: Final = ((2 * DAY_MS, HOUR_MS), (10 * MINUTE_MS, MINUTE_MS), (0, SECOND_MS))
+"""The shortest distance from now at which a relative time is rounded to each step."""
+
+wide: Final = ContextVar("wide", default=False)
+"""Whether the running command was given `-o wide`."""
 
 
 class Exit(IntEnum):
@@ -134,6 +148,16 @@ def console(*, error: bool = False) -> Console:
     return Console(file=stream, width=width, highlight=False, emoji=False)
 
 
+def is_brief() -> bool:
+    """Return whether output may be shortened, because a person reads it on a terminal."""
+    return sys.stdout.isatty() and not wide.get()
+
+
+def terminal_width() -> int:
+    """Return the number of columns of the terminal."""
+    return shutil.get_terminal_size().columns
+
+
 def _needs_rich(*, error: bool) -> bool:
     """Return whether the stream is neither a plain file or pipe nor an ordinary terminal."""
     stream = sys.stderr if error else sys.stdout
@@ -175,16 +199,49 @@ def print_line(text: str, *, note: str = "", error: bool = False) -> None:
     console(error=error).print(line, soft_wrap=True)
 
 
-def print_table(table: Table) -> None:
-    """Print a table on stdout."""
-    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
-    lines = None if _needs_rich(error=False) else table.plain_lines(width)
-    if lines is None:
-        console().print(table)
+def print_wrapped(text: str, *, note: str = "", error: bool = False) -> None:
+    """Print like `print_line`, but on a terminal break long lines between words."""
+    if not (sys.stderr if error else sys.stdout).isatty():
+        print_line(text, note=note, error=error)
         return
-    _write_line("", lines[0])
-    if lines[1:]:
-        _write_line("\n".join(lines[1:]))
+    width = terminal_width()
+    indent = " " * (len(text) - len(text.lstrip(" ")) + 2)
+    lines = wrap(printable(text), width, indent) if text else []
+    remark = printable(f"({note})" if text and note else note)
+    if lines and len(wrap(f"{lines[-1]} {remark}", width)) == 1:
+        *lines, last = lines
+        for line in lines:
+            print_line(line, error=error)
+        print_line(last, note=note, error=error)
+        return
+    for line in lines:
+        print_line(line, error=error)
+    for line in wrap(indent + remark if text else remark, width, indent) if remark else ():
+        print_line("", note=line, error=error)
+
+
+def print_table(table: Table, *, error: bool = False) -> None:
+    """Print a table on stdout, or on stderr if `error` is set."""
+    if (sys.stderr if error else sys.stdout).isatty():
+        _print_fitted(table, error=error)
+        return
+    lines = None if _needs_rich(error=error) else table.plain_lines(PIPE_WIDTH)
+    if lines is None:
+        console(error=error).print(table)
+    else:
+        _write_line("\n".join(lines), error=error)
+
+
+def _print_fitted(table: Table, *, error: bool) -> None:
+    layout = lay_out(table, terminal_width(), keep_all=wide.get())
+    if table.title:
+        print_line(table.title, error=error)
+    for line in layout.header:
+        print_line("", note=line, error=error)
+    if layout.body:
+        print_line("\n".join(layout.body), error=error)
+    if layout.hidden:
+        print_wrapped("", note=f"`-o wide` also shows {', '.join(layout.hidden)}", error=error)
 
 
 def show_error(
@@ -228,10 +285,12 @@ def enum_name(name: str) -> str:
     return "" if short == "UNSPECIFIED" else short
 
 
-def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    """Build a table. A trailing `#` in a column name marks it as numeric and right-aligned."""
+def table(
+    title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], optional: Sequence[str] = ()
+) -> Table:
+    """Build a `Table` from untrusted text."""
     cells = [[printable(cell) for cell in row] for row in rows]
-    return Table(printable(title), [printable(name) for name in columns], cells)
+    return Table(printable(title), [printable(name) for name in columns], cells, optional)
 
 
 def format_shares(thousandths: Mapping[str, int]) -> str:
@@ -266,3 +325,37 @@ def format_time(at_ms: int) -> str:
         datetime.fromtimestamp(at_ms / 1000, tz=UTC).strftime("%Y-%m-%d %H:%M:%S")
         + f".{at_ms % 1000:03d}Z"
     )
+
+
+def format_second(at_ms: int) -> str:
+    """Format Unix milliseconds as a UTC timestamp in whole seconds, or a dash for 0."""
+    return format_time(at_ms).partition(".")[0] + "Z" if at_ms else "-"
+
+
+def format_brief_time(at_ms: int) -> str:
+    """Format a timestamp, without milliseconds in brief output."""
+    return format_second(at_ms) if is_brief() else format_time(at_ms)
+
+
+def format_relative_time(at_ms: int, *, is_past_state: bool = False) -> str:
+    """Format a time as `in 1h 5m` or `20s ago` in brief output, and otherwise as a timestamp.
+
+    A past state keeps its timestamps, since a reader could not tell which moment is "now".
+    """
+    if is_past_state or not (at_ms and is_brief()):
+        return format_brief_time(at_ms)
+    ahead_ms = at_ms - time.time_ns() // 10**6
+    step_ms = next(step for start, step in _ROUNDING_STEPS if abs(ahead_ms) >= start)
+    rounded_ms = round(abs(ahead_ms) / step_ms) * step_ms
+    if not rounded_ms:
+        return "now"
+    distance = format_duration(rounded_ms)
+    return f"in {distance}" if ahead_ms > 0 else f"{distance} ago"
+
+
+def format_money(exact: str, rounding: str = ROUND_HALF_UP) -> str:
+    """Round a decimal amount to cents in brief output, but never to zero."""
+    amount = Decimal(exact)
+    if not is_brief() or amount == amount.to_integral_value():
+        return exact
+    return "<0.01" if 0 < amount < _CENT else f"{amount.quantize(_CENT, rounding):f}"

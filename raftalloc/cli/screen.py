@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from rich.text import Text
 
+from raftalloc.cli.wrapping import wrap
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -52,10 +54,17 @@ def fit_table(table: Table, width: int, optional: Sequence[str] = ()) -> list[Te
     for (column, cells), size in zip(columns, widths, strict=True):
         if size:
             for cell in cells:
-                cell.truncate(size, overflow="ellipsis")
+                _shorten(cell, size)
                 cell.align("right" if column.justify == "right" else "left", size)
             shown.append(cells)
     return [Text(_GAP).join(row) for row in zip(*shown, strict=True)]
+
+
+def _shorten(cell: Text, width: int) -> None:
+    """End a long cell after a whole word if one fits, since a cut number reads as another."""
+    if cell.cell_len > width:
+        cell.plain = f"{wrap(cell.plain, width - 2)[0]} …"
+        cell.truncate(width, overflow="ellipsis")
 
 
 def fit_sections(

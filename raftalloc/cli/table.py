@@ -1,4 +1,7 @@
-"""Text tables. Rich is slow to import and to render, so it lays out only those that need wrapping."""
+"""Text tables, and their form in a pipe or file. `table_layout` fits them to a terminal.
+
+Rich is slow to import and to render, so it lays out only the tables that need wrapping.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,15 @@ GAP: Final = "  "
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows of printable cells. A trailing `#` in a column name marks it as right-aligned."""
+    """Rows of printable cells. A trailing `#` in a column name marks it as right-aligned.
+
+    `optional` names the columns that a narrow terminal may leave out, the most useful first.
+    """
 
     title: str
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
+    optional: Sequence[str] = ()
 
     def plain_lines(self, width: int) -> list[str] | None:
         """Return the header and the rows as Rich would print them, or None if only Rich can."""

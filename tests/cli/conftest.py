@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shlex
+import sys
+import termios
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -136,3 +142,34 @@ def cli(replica: SyncResourceManager) -> Callable[..., Result]:
 def raftalloc() -> Callable[..., Result]:
     """Run `raftalloc` in process with the given arguments."""
     return lambda *words: CliRunner().invoke(app, list(words))
+
+
+@pytest.fixture
+def terminal() -> Callable[..., list[str]]:
+    """Run a command line on a pseudo-terminal, and return its lines without their styles."""
+
+    def run(line: str, width: int = 80) -> list[str]:
+        emulator, device = os.openpty()
+        termios.tcsetwinsize(device, (24, width))
+        with ThreadPoolExecutor(1) as pool:
+            received = pool.submit(_read_until_closed, emulator)
+            with (
+                open(device, "w", encoding="utf-8") as screen,
+                pytest.MonkeyPatch.context() as patch,
+            ):
+                patch.setenv("TERM", "xterm")
+                patch.delenv("COLUMNS", raising=False)
+                for stream in ("stdout", "__stdout__", "stderr"):
+                    patch.setattr(sys, stream, screen)
+                copy_context().run(app, shlex.split(line), standalone_mode=False)
+        return re.sub(r"\x1b\[[0-9;]*m", "", received.result().decode()).splitlines()
+
+    return run
+
+
+def _read_until_closed(descriptor: int) -> bytes:
+    received = b""
+    with open(descriptor, "rb", buffering=0) as emulator, suppress(OSError):  # Linux ends with EIO.
+        while chunk := emulator.read(4096):
+            received += chunk
+    return received

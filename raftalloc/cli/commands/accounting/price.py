@@ -323,7 +323,7 @@ def _show(
             columns = ("NAME", f"{prices.currency or 'PRICE'}#", "PER", "MODEL", "FROM", "IMPORTED")
             shown = [any(cells) for cells in zip(*rows, strict=True)]
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
-            output.print_table(output.table("", titles, cells))
+            output.print_table(output.table("", titles, cells, ("IMPORTED",)))
             if note:
                 output.print_line(note)
         elif not prices.token_rates:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 DEFAULT_PERIOD: Final = "24h"
+_BAR_WIDTH: Final = 24
 EMPTY_CELL: Final = "-"
 CSV_COLUMNS: Final = (
     "group",
@@ -222,7 +223,7 @@ def _print_report(report: UsageReport) -> None:
         for line in report.lines
     ]
     columns = (report.by.upper(), "ACCOUNT", "KIND", "CLASS", "HOURS#", "UNIT", "OF CAPACITY#")
-    output.print_table(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows, ("UNIT", "CLASS", "OF CAPACITY")))
     if report.api_usage:
         calls = [
             (
@@ -236,10 +237,10 @@ def _print_report(report: UsageReport) -> None:
             for each in report.api_usage
         ]
         titles = (report.by.upper(), "API", "MODEL", "BILLED", "COUNT#", "ESTIMATED#")
-        output.print_table(output.table("", titles, calls))
+        output.print_table(output.table("", titles, calls, ("ESTIMATED",)))
     if report.costs:
         costs = [
-            (group or EMPTY_CELL, account, f"{cost:f}")
+            (group or EMPTY_CELL, account, output.format_money(f"{cost:f}"))
             for (group, account), cost in report.costs.items()
         ]
         output.print_table(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
@@ -255,7 +256,7 @@ def _print_report(report: UsageReport) -> None:
         coverage = f"Complete from {report.complete_from:%Y-%m-%d %H:%M:%S}Z."
     elif report.scoped:
         coverage = "Complete for your quotas and pools."
-    output.print_line(f"Period: {period}. {coverage}", note=f"up to index {report.index}")
+    output.print_wrapped(f"Period: {period}. {coverage}", note=f"up to index {report.index}")
 
 
 def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
@@ -384,7 +385,8 @@ def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasReque
 
     def print_text() -> None:
         output.print_table(tables.tree_table(response.quotas, response.agents))
-        tables.print_budgets(response.quotas)
+        is_past = bool(request.at_index or request.at_time_ms)
+        tables.print_budgets(response.quotas, is_past_state=is_past)
         if response.agents_left_out:
             output.print_line(f"{response.agents_left_out} more agents not shown")
 
@@ -402,8 +404,12 @@ def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) ->
     connection.show(response, print_text)
 
 
-def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 24) -> Table:
+def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 0) -> Table:
     """Build a table with one row and utilization bar per resource kind."""
+    if not bar_width:
+        bar_width = (
+            min(_BAR_WIDTH, output.terminal_width() // 8) if output.is_brief() else _BAR_WIDTH
+        )
     measured = any(kind.measured_capacity for kind in response.kinds)
     rows = [
         (
@@ -420,7 +426,14 @@ def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 24) ->
         for kind in response.kinds
     ]
     columns = ("KIND", "", "SHARE#", "USED#", "RESERVED#", "AVAILABLE#", "CAPACITY#", "UNIT")
-    return output.table("", (*columns, "MEASURED#") if measured else columns, rows)
+    is_reserved = any(kind.reserved for kind in response.kinds)
+    optional = ("RESERVED", "UNIT") if is_reserved else ("UNIT", "RESERVED")
+    return output.table(
+        "",
+        (*columns, "MEASURED#") if measured else columns,
+        rows,
+        (*optional, "MEASURED", "AVAILABLE"),
+    )
 
 
 def _format_measured(kind: usage_pb2.KindUtilization) -> str:
@@ -430,7 +443,7 @@ def _format_measured(kind: usage_pb2.KindUtilization) -> str:
     return f"{100 * kind.measured / kind.measured_capacity:.1f} %"
 
 
-def usage_bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
+def usage_bar(used: int, reserved: int, capacity: int, width: int = _BAR_WIDTH) -> str:
     """Draw used, reserved and free capacity as `████▒▒····`, rounding non-zero amounts up."""
     if capacity <= 0:
         return ""

@@ -283,7 +283,7 @@ def forecast(
             if each.note:
                 _warn(f"{each.kind}: {each.note}")
             if each.horizon_note:
-                output.print_line(f"{each.kind}: {each.horizon_note}", error=True)
+                output.print_wrapped(f"{each.kind}: {each.horizon_note}", error=True)
     if backtest:
         return shared.show(connection, response, text.print_backtests, records.write_backtests)
     return shared.show(connection, response, text.print_forecast, records.write_forecast)
@@ -309,7 +309,7 @@ def _forecast_file(
     if result.note and shared.as_csv:
         _warn(result.note)
     if result.horizon_note and shared.as_csv:
-        output.print_line(result.horizon_note, error=True)
+        output.print_wrapped(result.horizon_note, error=True)
     if connection.as_json:
         future: dict[str, Any] = (
             {} if only_backtest else {"start_ms": series.end_ms, "step_ms": HOUR_MS, **steps}
@@ -334,7 +334,7 @@ def _forecast_file(
         )
         records.write_csv(("timestamp", *steps), rows)
     elif only_backtest:
-        output.print_line(text.describe_backtest(result))
+        output.print_wrapped(text.describe_backtest(result))
     else:
         text.print_kind_forecast(result, file.series)
 
@@ -364,4 +364,4 @@ def cost(
 
 
 def _warn(warning: str) -> None:
-    output.print_line(f"warning: {warning}", error=True)
+    output.print_wrapped(f"warning: {warning}", error=True)

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from raftalloc.replay.counterfactual.effect import ReplayEffect
 
 CHART_WIDTH_MAX: Final = 100
+_OPTIONAL_COLUMNS: Final = (
+    "UNIT", "WAITED", "REJECTED", "IDLE RESERVED", "STRANDED", "PREEMPTED", "REPORTED", "RENEWS", "EARLIEST", "BASIS",
+)  # fmt: skip
 _UNUSED_NODES_SHOWN: Final = 20
 _TREND_TEXT_WIDTH: Final = 70
 """The width of a trend's row without its chart."""
@@ -35,7 +38,7 @@ _ESTIMATED_COLUMN: Final = "ESTIMATED TOKENS#"
 def print_period(period: analytics_pb2.AnalysisPeriod) -> None:
     is_complete = period.complete_from_ms <= period.from_ms
     coverage = "" if is_complete else f" only from {_time(period.complete_from_ms)}"
-    output.print_line(
+    output.print_wrapped(
         f"Period: {_time(period.from_ms)} to {_time(period.until_ms)}. The history is complete{coverage}."
     )
 
@@ -165,16 +168,18 @@ def print_effect(bottleneck: analytics_pb2.Bottleneck, effect: ReplayEffect) -> 
     amount = f"{format_number(effect.increase)} more {display_unit(effect.kind)}"
     if effect.increase == 1 and amount.endswith(("GPUs", "cores")):
         amount = amount[:-1]
-    output.print_line(f"\n{bottleneck.description}: {amount} would have {result}.")
+    output.print_wrapped(f"\n{bottleneck.description}: {amount} would have {result}.")
     rows = [(name, show(old), show(new)) for name, old, new, show in changes]
     _table(
         "",
         ("", "RECORDED#", "REPLAYED#"),
         [*rows, ("grants", str(before.granted), str(after.granted))],
     )
-    output.print_line("", note=f"replayed from {_time(effect.from_ms)} to {_time(effect.until_ms)}")
+    output.print_wrapped(
+        "", note=f"replayed from {_time(effect.from_ms)} to {_time(effect.until_ms)}"
+    )
     for assumption in effect.assumptions:
-        output.print_line("", note=f"assumed: {assumption}")
+        output.print_wrapped("", note=f"assumed: {assumption}")
 
 
 def print_forecast(response: analytics_pb2.ForecastResponse) -> None:
@@ -223,15 +228,15 @@ def print_forecast(response: analytics_pb2.ForecastResponse) -> None:
 def print_kind_forecast(forecast: analytics_pb2.KindForecast, name: str) -> None:
     if not forecast.mean:
         if forecast.shortages:
-            output.print_line(f"{name} {_describe_outlook(forecast)}.")
-        output.print_line(f"{name}: {forecast.note}")
+            output.print_wrapped(f"{name} {_describe_outlook(forecast)}.")
+        output.print_wrapped(f"{name}: {forecast.note}")
         return
     capacity = forecast.capacity if forecast.HasField("capacity") else None
     bounds = list(zip(forecast.lower, forecast.mean, forecast.upper, strict=True))
     highest = max(bounds, key=lambda each: each[1])
     lower, peak, upper = map(format_number, highest)
     horizon = output.format_duration(len(bounds) * 3_600_000)
-    output.print_line(
+    output.print_wrapped(
         f"{name}: demand peaks at {f'{peak} {forecast.unit}'.strip()} in the next {horizon}",
         note=f"80% interval {lower} to {upper}",
     )
@@ -240,10 +245,12 @@ def print_kind_forecast(forecast: analytics_pb2.KindForecast, name: str) -> None
     output.print_line("", note=f"{'':12}█ history  ┬ now  ● forecast  ░ 80% interval  ─ capacity")
     outlook = _describe_outlook(forecast)
     if forecast.shortages:
-        output.print_line(f"{name} {outlook}.")
+        output.print_wrapped(f"{name} {outlook}.")
     elif capacity is not None:
-        output.print_line(f"The capacity of {format_number(capacity)} {forecast.unit} {outlook}.")
-    output.print_line(f"{describe_backtest(forecast)}\n")
+        output.print_wrapped(
+            f"The capacity of {format_number(capacity)} {forecast.unit} {outlook}."
+        )
+    output.print_wrapped(f"{describe_backtest(forecast)}\n")
 
 
 def _describe_outlook(forecast: analytics_pb2.KindForecast) -> str:
@@ -272,7 +279,7 @@ def describe_backtest(forecast: analytics_pb2.KindForecast) -> str:
 
 def print_backtests(response: analytics_pb2.ForecastResponse) -> None:
     for each in response.kinds:
-        output.print_line(f"{each.kind}: {describe_backtest(each)}")
+        output.print_wrapped(f"{each.kind}: {describe_backtest(each)}")
 
 
 def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
@@ -281,7 +288,7 @@ def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
         (
             each.group,
             *map(_money, (each.allocated, each.reserved, each.api, each.total)),
-            charts.bar(each.total, largest),
+            charts.bar(each.total, largest, 10 if output.is_brief() else 16),
             _cost_notes(each),
         )
         for each in response.groups
@@ -293,7 +300,7 @@ def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
     if response.fleet:
         charged = sum(each.allocated + each.reserved for each in response.groups)
         excess = f" - {_money(response.overdrawn)} above capacity" if response.overdrawn else ""
-        output.print_line(
+        output.print_wrapped(
             f"Fleet: {_money(response.fleet)}{currency} = {_money(charged)} charged + "
             f"{_money(response.idle)} idle + {_money(response.out_of_service)} out of service{excess}."
         )
@@ -359,7 +366,7 @@ def _table(
     if rows := list(rows):
         if title:
             output.print_line("")
-        output.print_table(output.table(title, columns, rows))
+        output.print_table(output.table(title, columns, rows, _OPTIONAL_COLUMNS))
     elif empty:
         output.print_line(empty)
 

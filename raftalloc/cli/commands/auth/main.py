@@ -104,19 +104,18 @@ def list_bindings(
 
 
 def _print_access(response: pb.ListAccessResponse) -> None:
-    console = output.console()
     rows = (
         (each.principal, *_binding_cells(each), "yes" if each.strict else "no")
         for each in response.bindings
     )
-    console.print(
+    output.print_table(
         output.table("bindings", ("principal", "role", "scope", "max priority", "strict"), rows)
     )
     if response.limits:
         _print_limits(response.limits)
     if response.revoked_certificates:
         revoked = ((each.serial, each.reason) for each in response.revoked_certificates)
-        console.print(output.table("revoked certificates", ("serial", "reason"), revoked))
+        output.print_table(output.table("revoked certificates", ("serial", "reason"), revoked))
     output.print_line(f"default role: {response.default_role}")
 
 

@@ -117,7 +117,7 @@ def list_tokens(
         output.show_json({"tokens": [output.message_to_json(each) for each in tokens]})
         return
     rows = (
-        (str(each.id), each.principal, output.format_time(each.expires_ms), each.description)
+        (str(each.id), each.principal, output.format_brief_time(each.expires_ms), each.description)
         for each in tokens
     )
     columns = ("id", "principal", "expires", "description")

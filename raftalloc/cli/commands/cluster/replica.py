@@ -143,7 +143,7 @@ def _print_members(response: admin_pb2.ListReplicasResponse) -> None:
         for replica in response.members
     )
     columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "LAST CONTACT")
-    output.print_table(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows, ("RAFT",)))
     for replica in response.members:
         _warn_if_unreachable(replica)
         if replica.stranger:

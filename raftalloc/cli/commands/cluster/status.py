@@ -324,7 +324,7 @@ def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocEr
         "UP#",
         "",
     )
-    return output.table("", columns, rows)
+    return output.table("", columns, rows, ("UP", "APPLIED", "TERM", "SNAPSHOT"))
 
 
 def _format_role(response: admin_pb2.StatusResponse, learners: Sequence[str]) -> str:
@@ -475,21 +475,27 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
     responses = _successful_responses(statuses)
     latest = _latest_status(responses)
     if latest is not None:
-        output.print_line(
+        output.print_wrapped(
             f"cluster {latest.cluster_id}: {summary.up} of {summary.total} replicas up,"
             f" {output.pluralize(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
             f" {latest.requests_waiting} waiting,"
             f" {_describe_grants(latest.grants_total)}",
-            note=f"clock {output.format_time(latest.clock_ms)}"
-            + (f", last backup {output.format_time(at)}" if (at := latest.last_backup_ms) else ""),
+            note=f"clock {output.format_brief_time(latest.clock_ms)}"
+            + (
+                f", last backup {output.format_brief_time(at)}"
+                if (at := latest.last_backup_ms)
+                else ""
+            ),
         )
         if from_ms := _history_from_ms(responses):
             length = output.format_duration(max(0, latest.clock_ms - from_ms))
-            output.print_line(f"history reaches back to {output.format_time(from_ms)}", note=length)
+            output.print_line(
+                f"history reaches back to {output.format_brief_time(from_ms)}", note=length
+            )
         if latest.paused_index:
             output.print_line(
                 f"RECOVERY MODE: timers and admission have been paused since index {latest.paused_index}, "
-                f"{output.format_time(latest.paused_ms)}",
+                f"{output.format_brief_time(latest.paused_ms)}",
                 note="remove the cause, then run `raftalloc admin resume`",
                 error=True,
             )

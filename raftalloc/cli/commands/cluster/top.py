@@ -183,7 +183,7 @@ def render(
     if view.waiting is not None and view.waiting.allocations:
         pending = allocation_table(view.waiting.allocations)
         title = Text("Pending requests, oldest first", style="bold")
-        optional = ("TOKEN", "STATE", "UNTIL", "WHERE", "WORKFLOW")
+        optional = ("TOKEN", "STATE", "UNTIL", "ENDS", "WHERE", "WORKFLOW")
         details.append([title, *fit_table(pending, width, optional)])
     quotas = view.quotas.quotas if view.quotas is not None else ()
     if busy := [quota for quota in quotas if quota.allocations_count]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.live import Live
+from rich.text import Text
 
 from raftalloc.agent.offer import check_existing_offer, claim_machine, offering
 from raftalloc.agent.registration import register_this_machine
@@ -28,6 +29,7 @@ from raftalloc.cli.replicas.directory import create_ignored_directory
 from raftalloc.cli.replicas.generated_config import update_include
 from raftalloc.cli.replicas.quorum import find_leader
 from raftalloc.cli.signals import shutdown_event
+from raftalloc.cli.table_layout import lay_out
 from raftalloc.config import load_config, load_connection
 from raftalloc.config.clusters import find_local_directory, is_started, started_directories
 from raftalloc.config.discovery import find_cluster
@@ -37,8 +39,6 @@ from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:
-    from rich.table import Table
-
     from raftalloc.cli.commands.cluster.status import Statuses
 
 DEFAULT_REPLICAS = 3
@@ -457,11 +457,14 @@ def by_endpoint(cluster: LocalCluster, statuses: Statuses) -> Statuses:
     return {cluster.endpoint(name): status for name, status in statuses.items()}
 
 
-def _status_table(statuses: Statuses) -> Table:
-    table = replicas_table(statuses).to_rich()
-    table.caption = "Press Ctrl-C to stop the cluster"
-    table.caption_justify = "left"
-    return table
+def _status_table(statuses: Statuses) -> Text:
+    layout = lay_out(replicas_table(statuses), output.terminal_width())
+    lines = [
+        *(Text(line, style="dim") for line in layout.header),
+        *map(Text, layout.body),
+        Text("Press Ctrl-C to stop the cluster", style="dim"),
+    ]
+    return Text("\n").join(lines)
 
 
 def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:

@@ -135,11 +135,16 @@ def quotas(
 @app.command("reservations")
 @cluster_command
 def reservations(
-    connection: Connection, context: typer.Context, moment: AtOptions, workflow: Workflow = ""
+    connection: Connection,
+    context: typer.Context,
+    moment: AtOptions,
+    workflow: Workflow = "",
+    everything: reservation.AllOccurrences = False,
 ) -> None:
     """List the reservations that had not ended at that point."""
     request = reservations_pb2.ListReservationsRequest(workflow_id=workflow)
-    reservation.show_list(connection, _apply_at_options(connection, context, moment, request))
+    request = _apply_at_options(connection, context, moment, request)
+    reservation.show_list(connection, request, everything=everything)
 
 
 @app.command("utilization", hidden=True)

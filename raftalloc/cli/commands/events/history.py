@@ -26,6 +26,7 @@ _PAGE_ROWS: Final = 1_000
 _TABLE_COLUMNS: Final = (
     "ID#", "AGENT", "WORKFLOW", "RESOURCES", "NODE", "WAITED#", "GRANTED", "HELD#", "END REASON",
 )  # fmt: skip
+_OPTIONAL_COLUMNS: Final = ("GRANTED", "HELD", "END REASON", "WAITED", "NODE", "WORKFLOW")
 CSV_COLUMNS: Final = (
     "allocation_id", "agent_id", "agent_type", "workflow_id", "node_id", "resources", "waited_ms",
     "granted", "ended", "end_reason", "index", "from", "to", "complete_from", "preempted",
@@ -73,7 +74,7 @@ def history(
 
     response = query_rollups(connection, read)
     if response.complete_from_ms > response.from_ms:
-        start = output.format_time(response.complete_from_ms)
+        start = output.format_brief_time(response.complete_from_ms)
         output.print_line(
             f"warning: allocations that ended before {start} may be missing", error=True
         )
@@ -121,7 +122,7 @@ def _print_table(response: events_pb2.HistoryResponse) -> None:
             output.format_amounts(row.resources),
             row.node_id or "-",
             output.format_duration(row.waited_ms),
-            output.format_time(row.granted_ms),
+            output.format_relative_time(row.granted_ms),
             output.format_duration(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
             f"{row.end_reason} (preempted)"
             if row.preempted and row.end_reason != "PREEMPTED"
@@ -129,13 +130,15 @@ def _print_table(response: events_pb2.HistoryResponse) -> None:
         )
         for row in response.rows
     )
-    output.print_table(output.table("", _TABLE_COLUMNS, rows))
+    output.print_table(output.table("", _TABLE_COLUMNS, rows, _OPTIONAL_COLUMNS))
     if response.to_ms:  # An older replica does not state the period.
-        start = output.format_time(response.from_ms) if response.from_ms else "the beginning"
+        start = output.format_brief_time(response.from_ms) if response.from_ms else "the beginning"
         coverage = "Complete."
         if response.complete_from_ms > response.from_ms:
-            coverage = f"Complete from {output.format_time(response.complete_from_ms)}."
-        output.print_line(f"Period: {start} to {output.format_time(response.to_ms)}. {coverage}")
+            coverage = f"Complete from {output.format_brief_time(response.complete_from_ms)}."
+        output.print_wrapped(
+            f"Period: {start} to {output.format_brief_time(response.to_ms)}. {coverage}"
+        )
 
 
 def _write_csv(response: events_pb2.HistoryResponse) -> None:

@@ -59,7 +59,9 @@ class DrainOptions:
 
 
 def format_window(window: fleet_pb2.MaintenanceWindow) -> str:
-    return f"{output.format_time(window.start_ms)} to {output.format_time(window.end_ms)}"
+    return (
+        f"{output.format_brief_time(window.start_ms)} to {output.format_brief_time(window.end_ms)}"
+    )
 
 
 def book_maintenance(connection: Connection, node_id: str, options: DrainOptions) -> None:

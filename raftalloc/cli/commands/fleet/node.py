@@ -352,7 +352,8 @@ def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
     columns = ("NODE", "TYPE", "STATE", *(("POOL",) if has_pools else ()), "LIVE#", "USED/CAPACITY")
     extra_columns = ("MEASURED", "GPUS") if measured else ("GPUS",)
     last_columns = ("MAINTENANCE",) if has_windows else ()
-    return output.table("", (*columns, *extra_columns, *last_columns), rows)
+    optional = ("LIVE", "MAINTENANCE", "GPUS", "POOL", "TYPE", "MEASURED")
+    return output.table("", (*columns, *extra_columns, *last_columns), rows, optional)
 
 
 def _format_usage(node: fleet_pb2.Node) -> str:
@@ -368,14 +369,13 @@ def format_measured(node: fleet_pb2.Node, kind: str) -> str:
 
 
 def _print_node(node: fleet_pb2.Node) -> None:
-    out = output.console()
     state = output.enum_name(fleet_pb2.Node.State.Name(node.state))
     node_type = "provider" if node.provider else "node"
     output.print_line(f"{node.node_id}: {node_type}, {state}" + (", static" if node.static else ""))
     for kind, percent in sorted(node.throttled.items()):
         output.print_line(f"throttled: {kind} use exceeded {percent}%, only critical work starts")
     if node.drain_deadline_ms:
-        output.print_line(f"drain deadline: {output.format_time(node.drain_deadline_ms)}")
+        output.print_line(f"drain deadline: {output.format_brief_time(node.drain_deadline_ms)}")
     for window in node.maintenance:
         output.print_line(f"maintenance {window.reservation_id}: {format_window(window)}")
     output.print_line(f"{output.pluralize(node.allocations_count, 'allocation')} live")
@@ -391,9 +391,13 @@ def _print_node(node: fleet_pb2.Node) -> None:
         for kind, capacity in sorted(node.capacity.items())
     ]
     columns = ("KIND", "USED#", "RESERVED#", "CAPACITY#", "UNIT")
-    out.print(output.table("", (*columns, "MEASURED#") if node.measured else columns, rows))
+    output.print_table(
+        output.table("", (*columns, "MEASURED#") if node.measured else columns, rows, ("UNIT",))
+    )
     if node.measured:
-        output.print_line(f"measurements valid until {output.format_time(node.measured_until_ms)}")
+        output.print_line(
+            f"measurements valid until {output.format_brief_time(node.measured_until_ms)}"
+        )
     if node.devices:
         _print_devices(node)
     for key, value in sorted(node.attributes.items()):

@@ -71,7 +71,7 @@ def _print_plan(proposed: Plan) -> None:
     ]
     columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "RESOURCES", "APPLIED")
     if rows:
-        output.print_table(output.table("", columns, rows))
+        output.print_table(output.table("", columns, rows, ("RESOURCES",)))
     before = proposed.before / _MILLIONTHS_PER_PERCENT
     after = proposed.after / _MILLIONTHS_PER_PERCENT
     moves = output.pluralize(len(rows), "move")

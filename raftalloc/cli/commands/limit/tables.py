@@ -44,7 +44,7 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
         for setting, available, size, held in _levels(status)
     )
     columns = ("NAME", "SCOPE", "RATE", "AVAILABLE#", "HELD#", "WAITING#", "STATE")
-    output.print_table(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows, ("AVAILABLE", "WAITING", "HELD")))
 
 
 def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
@@ -75,17 +75,17 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
     if limit.own_account:
         owner = "an agent" if limit.each_agent or limit.agent_id else "this quota"
         output.print_line("own account", note=f"errors of other callers do not stop {owner}")
-    output.print_line(
+    output.print_wrapped(
         f"breaker: {provider.breaker.replace('_', '-')}", note=_describe_breaker(limit.breaker)
     )
-    output.print_line(
+    output.print_wrapped(
         f"adaptive rate: {_format_adaptive_rate(provider)}", note=_describe_adaptive(limit.adaptive)
     )
     if limit.fallback_percent:
         shares = f"{status.fallback_leases} of {limit.fallback_clients} shares taken"
         output.print_line(f"fallback: {limit.fallback_percent}% set aside", note=shares)
     for reason in _throttling_reasons(status):
-        output.print_line(f"throttled: {reason}")
+        output.print_wrapped(f"throttled: {reason}")
     for stop in status.stopped:
         parts = (("quota", stop.quota), ("agent", stop.agent_id), ("model", stop.model))
         callers = ", ".join(f"{label} {value}" for label, value in parts if value)
@@ -103,7 +103,7 @@ def print_explanation(response: throttle_pb2.ExplainThrottleResponse) -> None:
     if response.HasField("throttled"):
         delay_ms = response.throttled.retry_after_ms
         note = f"retry in {output.format_duration(delay_ms)}" if delay_ms else ""
-        output.print_line(f"throttled: {response.throttled.message}", note=note)
+        output.print_wrapped(f"throttled: {response.throttled.message}", note=note)
     else:
         output.print_line("the call would be admitted now")
     if response.limits:

@@ -37,7 +37,9 @@ def pool_table(pools: Iterable[pools_pb2.Pool]) -> Table:
         for pool in pools
     )
     counts = ("NODES#", "PROVIDERS#", "USED/CAPACITY")
-    return output.table("", ("POOL", "TYPE", *counts, "POLICY", "DEDICATED TO", "DESIRED"), rows)
+    columns = ("POOL", "TYPE", *counts, "POLICY", "DEDICATED TO", "DESIRED")
+    optional = ("DESIRED", "DEDICATED TO", "TYPE", "PROVIDERS", "POLICY")
+    return output.table("", columns, rows, optional)
 
 
 def print_change(response: pools_pb2.SetPoolResponse, verb: str) -> None:
@@ -52,7 +54,6 @@ def print_change(response: pools_pb2.SetPoolResponse, verb: str) -> None:
 def print_details(response: pools_pb2.GetPoolResponse) -> None:
     """Print everything about one pool."""
     pool = response.pool
-    out = output.console()
     _print_fields(
         [
             ("pool", pool.spec.name),
@@ -63,13 +64,18 @@ def print_details(response: pools_pb2.GetPoolResponse) -> None:
         ]
     )
     if pool.kinds:
-        out.print(usage_table(usage_pb2.UtilizationResponse(kinds=pool.kinds)))
+        output.print_table(usage_table(usage_pb2.UtilizationResponse(kinds=pool.kinds)))
     if response.managed:
         rows = (
-            (node.node_id, node.stage, output.format_time(node.deadline_ms), node.reason or "-")
+            (
+                node.node_id,
+                node.stage,
+                output.format_relative_time(node.deadline_ms),
+                node.reason or "-",
+            )
             for node in response.managed
         )
-        out.print(output.table("", ("MANAGED NODE", "STAGE", "DEADLINE", "REASON"), rows))
+        output.print_table(output.table("", ("MANAGED NODE", "STAGE", "DEADLINE", "REASON"), rows))
     for note in pool.size.notes:
         output.print_line(f"the pool {note}")
     if pool.size.retry_ms:
@@ -121,7 +127,7 @@ def print_misplaced(
             each.agent_id,
             each.node_id,
             each.status,
-            output.format_time(each.deadline_ms),
+            output.format_relative_time(each.deadline_ms),
         )
         for each in response.misplaced
     )

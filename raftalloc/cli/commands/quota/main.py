@@ -78,7 +78,8 @@ def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> 
 
     def print_text() -> None:
         output.print_table(quota_table(response.quotas))
-        tables.print_budgets(response.quotas)
+        is_past = bool(request.at_index or request.at_time_ms)
+        tables.print_budgets(response.quotas, is_past_state=is_past)
 
     connection.show(response, print_text)
 
@@ -283,7 +284,7 @@ def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
         empty = quotas_pb2.ApplyQuotasResponse()
         return connection.show(empty, lambda: _print_file_diff(file, request, rows))
     if not yes:
-        output.console(error=True).print(_diff_table(rows))
+        output.print_table(_diff_table(rows), error=True)
         typer.confirm("Apply these changes?", err=True, abort=True)
     with warning_about_budgets(connection):
         response = connection.call(lambda client: client.quotas.apply_quotas(request))
@@ -453,7 +454,8 @@ def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
         )
         for quota in quotas
     )
-    return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED/LIMIT"), rows)
+    columns = ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED/LIMIT")
+    return output.table("", columns, rows, ("LIVE", "PARENT", "SHARE", "WEIGHT"))
 
 
 def _summarize_usage(quota: quotas_pb2.QuotaUsage) -> str:
@@ -473,11 +475,11 @@ def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
         f"{output.pluralize(quota.allocations_count, 'allocation')} live"
     )
     if quota.burst_until_ms:
-        output.print_line(f"bursting until {output.format_time(quota.burst_until_ms)}")
+        output.print_line(f"bursting until {output.format_brief_time(quota.burst_until_ms)}")
     elif quota.allowance.burst:
         output.print_line(f"burst time left: {output.format_duration(quota.burst_left_ms)}")
     if quota.overrun_ms:
-        when = output.format_time(quota.overrun_ms)
+        when = output.format_brief_time(quota.overrun_ms)
         output.print_line(f"over quota: preemption starts at {when}")
     rows = [
         (kind.kind, _format_used(kind), _format_limit(kind), display_unit(kind.kind))

@@ -88,14 +88,14 @@ def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
     """Print the adjustment rules of the quotas, if any."""
     rows = [row for quota in quotas for row in _rule_rows(quota)]
     if rows:
-        output.print_table(output.table("", _COLUMNS, rows))
+        output.print_table(output.table("", _COLUMNS, rows, ("DUE", "FIRED")))
 
 
 def _rule_rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
     rules = {rule.name: format_adjustment(rule) for rule in quota.allowance.adjustments}
     for status in quota.adjusted:
         until = (
-            f"until {output.format_time(status.until_ms)}"
+            f"until {output.format_brief_time(status.until_ms)}"
             if status.until_ms
             else "until the rule is removed"
         )
@@ -104,8 +104,8 @@ def _rule_rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
             status.name,
             rules[status.name],
             f"{output.pluralize(status.steps, 'step')} {until}" if status.steps else "-",
-            output.format_time(status.fired_ms),
-            output.format_time(status.due_ms),
+            output.format_relative_time(status.fired_ms),
+            output.format_relative_time(status.due_ms),
         )
 
 
@@ -166,7 +166,7 @@ def _print_trial(report: Mapping[str, Any]) -> None:
     )
     rows = [
         (
-            output.format_time(adjustment["at_ms"]),
+            output.format_brief_time(adjustment["at_ms"]),
             format_change(adjustment),
             format_reasons(adjustment) or adjustment["reason"].lower(),
         )

@@ -6,13 +6,15 @@ agents as leaves. Optional columns are hidden when empty.
 
 from __future__ import annotations
 
+from decimal import ROUND_FLOOR, ROUND_HALF_UP
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budget
-from raftalloc.core.model.quotas.periods import format_unit_seconds
+from raftalloc.core.model.quotas.periods import COST, format_unit_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -56,6 +58,9 @@ KIND_COLUMNS: Final[tuple[tuple[str, Callable[[Kind], str]], ...]] = (
 )
 """Header and cell formatter of each per-kind column."""
 _REQUIRED_COLUMNS: Final = ("QUOTA", "LIVE#", "SHARE#", "KIND", "USED#", "LIMIT#")
+_OPTIONAL_COLUMNS: Final = (
+    "LEFT", "LIVE", "SHARE", "NOMINAL", "BORROWED", "ENTITLED", "LENT", "FACTOR", "PAST",
+)  # fmt: skip
 _TITLES: Final = ("QUOTA", "LIVE#", "SHARE#", "FACTOR#", *(title for title, _ in KIND_COLUMNS))
 
 _BUDGET_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS")
@@ -91,7 +96,7 @@ def tree_table(
         if title in _REQUIRED_COLUMNS or any(row[column] not in (EMPTY_CELL, "") for row in rows)
     ]
     picked = [tuple(row[column] for column in shown) for row in rows]
-    return output.table("", tuple(_TITLES[column] for column in shown), picked)
+    return output.table("", tuple(_TITLES[column] for column in shown), picked, _OPTIONAL_COLUMNS)
 
 
 def walk(
@@ -146,9 +151,9 @@ def _status_flags(quota: quotas_pb2.QuotaUsage) -> tuple[tuple[str, bool], ...]:
 def _deadline_notes(quota: quotas_pb2.QuotaUsage) -> Iterator[str]:
     """Yield notes on the burst and over-quota deadlines."""
     if quota.burst_until_ms:
-        yield f"bursts until {output.format_time(quota.burst_until_ms)}"
+        yield f"bursts until {output.format_brief_time(quota.burst_until_ms)}"
     if quota.overrun_ms:
-        yield f"preemption starts at {output.format_time(quota.overrun_ms)}"
+        yield f"preemption starts at {output.format_brief_time(quota.overrun_ms)}"
 
 
 def is_over_quota(quota: quotas_pb2.QuotaUsage) -> bool:
@@ -199,10 +204,11 @@ def _agent_rows(depth: int, agent: quotas_pb2.AgentUsage) -> Iterator[tuple[str,
         name = count = ""
 
 
-def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
+def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage], *, is_past_state: bool = False) -> None:
     """Print the budgets and delegations of the quotas, if any."""
+    format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     rows = [
-        _budget_row(quota.agent_type, usage)
+        _budget_row(quota.agent_type, usage, format_time)
         for quota in quotas
         for usage in (*quota.budgets, *quota.workflow_budgets)
     ]
@@ -210,11 +216,19 @@ def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
         row
         for quota in quotas
         for delegation in quota.delegations
-        for row in _delegation_rows(quota.agent_type, delegation)
+        for row in _delegation_rows(quota.agent_type, delegation, format_time)
     ]
-    for columns, table_rows in ((_BUDGET_COLUMNS, rows), (_DELEGATION_COLUMNS, delegation_rows)):
-        if table_rows:
-            output.print_table(output.table("", columns, table_rows))
+    budget_columns = (*_BUDGET_COLUMNS, "COMMITTED#") if output.is_brief() else _BUDGET_COLUMNS
+    for table in (
+        output.table(
+            "", budget_columns, rows, ("BUDGET", "RUNS OUT", "SPENT", "RENEWS", "COMMITTED")
+        ),
+        output.table("", _DELEGATION_COLUMNS, delegation_rows, ("UNTIL", "SOURCE", "LIVE")),
+    ):
+        if table.rows:
+            if output.is_brief():
+                output.print_line("")
+            output.print_table(table)
     for quota in quotas:
         if hidden := quota.workflows_count - len(
             {each.workflow for each in quota.workflow_budgets}
@@ -225,36 +239,47 @@ def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
 
 
 def _delegation_rows(
-    name: str, delegation: quotas_pb2.DelegationUsage
+    name: str, delegation: quotas_pb2.DelegationUsage, format_time: Callable[[int], str]
 ) -> Iterator[tuple[str, ...]]:
     """Yield one row per kind. The source is the parent delegation, or else the quota."""
-    until = "ended" if delegation.ended else output.format_time(delegation.expires_ms)
+    until = "ended" if delegation.ended else format_time(delegation.expires_ms)
     for usage in delegation.kinds:
         yield (
             str(delegation.delegation_id),
             str(delegation.parent_id or name),
             delegation.agent_id,
             usage.kind,
-            format_unit_seconds(usage.kind, usage.amount_unit_s),
-            format_unit_seconds(usage.kind, usage.left_unit_s),
+            _format_budget_amount(usage.kind, usage.amount_unit_s),
+            _format_budget_amount(usage.kind, usage.left_unit_s, ROUND_FLOOR),
             str(delegation.allocations_count),
             until,
         )
 
 
-def _budget_row(name: str, usage: quotas_pb2.BudgetUsage) -> tuple[str, ...]:
+def _budget_row(
+    name: str, usage: quotas_pb2.BudgetUsage, format_time: Callable[[int], str]
+) -> tuple[str, ...]:
     """Build a budget row, projecting when it runs out at the current usage."""
     kind = usage.budget.kind
     share = 100 * usage.spent_unit_s // usage.budget.amount_unit_s
-    left = format_unit_seconds(kind, usage.left_unit_s)
-    if usage.committed_unit_s:
-        left += f" ({format_unit_seconds(kind, usage.committed_unit_s)} committed)"
+    left = _format_budget_amount(kind, usage.left_unit_s, ROUND_FLOOR)
+    committed = (
+        _format_budget_amount(kind, usage.committed_unit_s) if usage.committed_unit_s else ""
+    )
+    if committed and not output.is_brief():
+        left += f" ({committed} committed)"
     return (
         f"{name}, workflow {usage.workflow}" if usage.workflow else name,
         kind,
         format_budget(usage.budget),
-        f"{format_unit_seconds(kind, usage.spent_unit_s)} ({share}%)",
+        f"{_format_budget_amount(kind, usage.spent_unit_s)} ({share}%)",
         left,
-        output.format_time(usage.spent_at_ms) if usage.spent_at_ms else "-",
-        output.format_time(usage.ends_ms) if usage.ends_ms else "-",
+        format_time(usage.spent_at_ms),
+        format_time(usage.ends_ms),
+        *((committed or EMPTY_CELL,) if output.is_brief() else ()),
     )
+
+
+def _format_budget_amount(kind: str, unit_s: int, rounding: str = ROUND_HALF_UP) -> str:
+    text = format_unit_seconds(kind, unit_s)
+    return output.format_money(text, rounding) if kind == COST else text

@@ -305,8 +305,10 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
     response = connection.call(call)
 
     def print_text() -> None:
-        is_present = not (request.at_index or request.at_time_ms)
-        output.print_table(allocation_table(response.allocations, cards, with_age=is_present))
+        is_past = bool(request.at_index or request.at_time_ms)
+        output.print_table(
+            allocation_table(response.allocations, cards, with_age=True, is_past_state=is_past)
+        )
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 

@@ -13,7 +13,6 @@ from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import send_as_caller
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
 
@@ -107,40 +106,41 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         verdict = _VERDICTS.get(response.verdict, "no verdict")
         if response.HasField("never"):
             verdict = f"{verdict}: {response.never.message}"
-        output.print_line(verdict, note=f"as of index {response.index}")
+        output.print_wrapped(verdict, note=f"as of index {response.index}")
         if response.chosen_node_id:
-            output.print_line(
+            output.print_wrapped(
                 f"it would be placed on {response.chosen_node_id}{_alternative_suffix(response.alternative)}"
             )
     if response.reservation_id:
         verb = "draws" if response.HasField("decision") else "would draw"
-        output.print_line(f"it {verb} from reservation {response.reservation_id}")
+        output.print_wrapped(f"it {verb} from reservation {response.reservation_id}")
     if response.imposed_end_ms:
-        output.print_line(f"it {describe_imposed_end(response.imposed_end_ms)}")
+        output.print_wrapped(f"it {describe_imposed_end(response.imposed_end_ms)}")
     for burst in response.bursts:
-        until = output.format_time(burst.until_ms)
-        output.print_line(
+        until = output.format_brief_time(burst.until_ms)
+        output.print_wrapped(
             f"it bursts above the limits of quota {burst.quota}, until {until} at the latest"
         )
     for rule in response.rules:
-        output.print_line(f"rule {rule.name} of quota {rule.quota} {_describe_rule(rule)}")
+        output.print_wrapped(f"rule {rule.name} of quota {rule.quota} {_describe_rule(rule)}")
     if response.position:
-        output.print_line(f"queue position: {response.position}")
+        output.print_wrapped(f"queue position: {response.position}")
     _print_shares(response)
     filtered = ", ".join(f"{count} by {name}" for name, count in response.filtered.items() if count)
     nodes = f"{response.feasible_count} of {response.nodes_count} nodes are feasible"
     is_paused = any(blocker.code == SCHEDULING_PAUSED for blocker in response.blockers)
     has_searched = not (is_paused or _has_lost_its_place(response.decision))
-    if has_searched and (filtered or not response.blockers):
-        output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
+    # A request that needs no node has neither feasible nor filtered nodes.
+    if has_searched and (filtered or (response.feasible_count and not response.blockers)):
+        output.print_wrapped(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
     if not (_verdict_says_all(response) or _early_end_cause(response)):
         _print_causes(response)
     if response.possible_deadlock and not response.deadlock_unlikely:
-        output.print_line(response.possible_deadlock)
+        output.print_wrapped(response.possible_deadlock)
     if response.changes:
         changes = ", and ".join(change.message for change in response.changes)
         suffix = _alternative_suffix(response.changes[0].alternative)
-        output.print_line(f"smallest change that would let it start{suffix}: {changes}")
+        output.print_wrapped(f"smallest change that would let it start{suffix}: {changes}")
     if response.HasField("estimate"):
         _print_estimate(response.estimate)
 
@@ -150,18 +150,18 @@ def _print_shares(response: allocator_pb2.ExplainResponse) -> None:
     if levels and (response.shortage_levels or len(levels) > 1 or response.position > 1):
         shares = ", ".join(f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in levels)
         subject = response.shortage_share_of or "the fleet"
-        output.print_line(f"ranked within its priority by share of {subject}: {shares}")
+        output.print_wrapped(f"ranked within its priority by share of {subject}: {shares}")
 
 
 def _print_shortages(response: allocator_pb2.ExplainResponse) -> None:
     """Print each shortage with its holders. A server before 0.8.0 sends none."""
     for shortage in response.shortages:
-        output.print_line(shortage.message)
+        output.print_wrapped(shortage.message)
         for holder in shortage.holders.agents:
             count = holder.allocations_count
             which = f"{count:,} allocations, oldest" if count > 1 else "allocation"
-            since = _format_second(holder.granted_ms)
-            output.print_line(
+            since = output.format_second(holder.granted_ms)
+            output.print_wrapped(
                 f"  {holder.agent_id} holds {_format_amount(shortage.kind, holder.amount)}",
                 note=f"{which} {holder.allocation_id}, since {since}",
             )
@@ -169,11 +169,7 @@ def _print_shortages(response: allocator_pb2.ExplainResponse) -> None:
 
 def _print_causes(response: allocator_pb2.ExplainResponse) -> None:
     """Print each blocker once. Blocker sets are shown only if they add something."""
-    if len(response.blockers) == 1 and (blocker := response.blockers[0]).message:
-        suffix = _alternative_suffix(blocker.alternative)
-        output.print_line(f"cause{suffix}: {blocker.message}", note=blocker.code)
-    else:
-        print_blockers(response)
+    print_blockers(response)
     printed = [[(each.code, each.kind, each.alternative)] for each in response.blockers]
     sets = (
         [(each.code, each.kind, each.alternative) for each in found.blockers]
@@ -187,7 +183,7 @@ def _print_blocker_sets(response: allocator_pb2.ExplainResponse) -> None:
     for number, blocker_set in enumerate(response.sets, 1):
         words = " and ".join(blocker.message for blocker in blocker_set.blockers)
         suffix = _alternative_suffix(blocker_set.blockers[0].alternative)
-        output.print_line(
+        output.print_wrapped(
             f"blocker set {number}{suffix}: {words}", note="blocks the request on its own"
         )
 
@@ -213,9 +209,13 @@ def _has_lost_its_place(decision: allocator_pb2.Decision) -> bool:
 
 def _describe_rule(rule: allocator_pb2.QuotaRule) -> str:
     """Describe whether an adjustment rule is active and when it next fires."""
-    until = f" until {output.format_time(rule.until_ms)}" if rule.until_ms else ""
+    until = f" until {output.format_brief_time(rule.until_ms)}" if rule.until_ms else ""
     now = [f"is active{until}"] if rule.steps else []
-    due = [f"fires at {output.format_time(rule.due_ms)} if nothing changes"] if rule.due_ms else []
+    due = (
+        [f"fires at {output.format_brief_time(rule.due_ms)} if nothing changes"]
+        if rule.due_ms
+        else []
+    )
     return ", and ".join(now + due)
 
 
@@ -239,12 +239,12 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
     elif _has_lost_its_place(decision):
         name = f"{name}{where}, because {_early_end_cause(response) or 'of a pool move'}"
         where = ""
-    output.print_line(
+    output.print_wrapped(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",
-        note=f"index {decision.index}, {output.format_time(decision.at_ms)}; state at the time of the decision:",
+        note=f"index {decision.index}, {output.format_brief_time(decision.at_ms)}; state at the time of the decision:",
     )
     if decision.runner_up_node_id:
-        output.print_line(f"runner-up to {decision.node_id}: {decision.runner_up_node_id}")
+        output.print_wrapped(f"runner-up to {decision.node_id}: {decision.runner_up_node_id}")
     if decision.HasField("chosen"):
         _print_candidates(decision)
     if decision.HasField("estimate"):
@@ -265,7 +265,7 @@ def _print_candidates(decision: allocator_pb2.Decision) -> None:
         if each.node_id
     ]
     columns = ("NODE", f"COST BY {decision.policy}#", "RULES BROKEN#", "LOAD AFTER", "MEASURED")
-    output.print_table(output.table("", columns, rows))
+    output.print_table(output.table("", columns, rows, ("MEASURED",)))
 
 
 def _alternative_suffix(number: int) -> str:
@@ -275,35 +275,31 @@ def _alternative_suffix(number: int) -> str:
 
 def format_range(likely: types_pb2.StartRange) -> str:
     """Format a range of start times, without repeating its date."""
-    earliest = _format_second(likely.earliest_ms)
+    earliest = output.format_second(likely.earliest_ms)
     if not likely.latest_ms:
         return f"{earliest} or later"
-    latest = _format_second(likely.latest_ms)
+    latest = output.format_second(likely.latest_ms)
     date = earliest.partition(" ")[0]
     return earliest if latest == earliest else f"{earliest} to {latest.removeprefix(date).lstrip()}"
-
-
-def _format_second(at_ms: int) -> str:
-    return output.format_time(at_ms).partition(".")[0] + "Z"
 
 
 def _print_estimate(estimate: types_pb2.StartEstimate) -> None:
     """Print the likely range, and the start that follows from the declared durations."""
     likely = estimate.likely
     if likely.median_ms:
-        output.print_line(
-            f"likely start: {format_range(likely)}, median {_format_second(likely.median_ms)}",
+        output.print_wrapped(
+            f"likely start: {format_range(likely)}, median {output.format_second(likely.median_ms)}",
             note=RANGE_BASIS,
         )
     elif not estimate.start_ms:
         if estimate.unknown != "NOT_READY":
-            output.print_line(f"start time unknown: {estimate.message or likely.message}")
+            output.print_wrapped(f"start time unknown: {estimate.message or likely.message}")
     elif likely.unknown == "NOT_READY":
-        output.print_line(f"likely start: {RANGE_NOT_READY}")
+        output.print_wrapped(f"likely start: {RANGE_NOT_READY}")
     if not estimate.start_ms:
         return
-    output.print_line(
-        f"estimated start: {output.format_time(estimate.start_ms)}",
+    output.print_wrapped(
+        f"estimated start: {output.format_brief_time(estimate.start_ms)}",
         note=_format_assumptions(estimate),
     )
 
@@ -317,39 +313,34 @@ def _print_estimate_error(decision: allocator_pb2.Decision) -> None:
     estimate = decision.estimate
     error_ms = decision.estimate_error_ms
     if not estimate.start_ms:
-        output.print_line(f"start time was unknown when queued: {estimate.message}")
+        output.print_wrapped(f"start time was unknown when queued: {estimate.message}")
         return
     direction = "later" if error_ms > 0 else "earlier"
     difference = f"{output.format_duration(abs(error_ms))} {direction} than" if error_ms else "as"
-    output.print_line(
+    output.print_wrapped(
         f"it started {difference} estimated when it was queued",
-        note=f"{output.format_time(estimate.start_ms)}, {_format_assumptions(estimate)}",
+        note=f"{output.format_brief_time(estimate.start_ms)}, {_format_assumptions(estimate)}",
     )
 
 
 def print_blockers(response: allocator_pb2.ExplainResponse) -> None:
-    """Print a table of blockers, if there are any."""
-    if response.blockers:
-        rows = [
-            (
-                blocker.code,
-                blocker.subject or "-",
-                blocker.kind or "-",
-                *_format_shortage(blocker),
-                blocker.message,
-            )
-            for blocker in response.blockers
-        ]
-        columns = ("BLOCKER", "SUBJECT", "KIND", "REQUESTED#", "AVAILABLE#", "")
-        output.print_table(output.table("", columns, rows))
+    """Print one sentence for each blocker."""
+    for blocker in response.blockers:
+        suffix = _alternative_suffix(blocker.alternative)
+        output.print_wrapped(f"cause{suffix}: {_describe_blocker(blocker)}", note=blocker.code)
 
 
-def _format_shortage(blocker: allocator_pb2.Blocker) -> list[str]:
-    if blocker.code == "OVERTAKEN":  # `asked` counts the overtakers, which the message does too.
-        return ["-", "-"]
-    is_budget = blocker.code == BUDGET_EXCEEDED and blocker.kind
-    format_amount = format_unit_seconds if is_budget else _format_amount
-    return [format_amount(blocker.kind, each) for each in (blocker.asked, blocker.available)]
+def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
+    """Return a blocker's message. One that begins with a quota's name says that it is a quota."""
+    if not blocker.message:
+        asked, available = (
+            _format_amount(blocker.kind, n) for n in (blocker.asked, blocker.available)
+        )
+        return f"{blocker.kind or blocker.subject}: {asked} requested, {available} available"
+    is_quota = blocker.rule and blocker.code.endswith("_EXCEEDED")
+    if is_quota and blocker.message.startswith(f"{blocker.subject}:"):
+        return f"quota {blocker.message}"
+    return blocker.message
 
 
 def _format_amount(kind: str, amount: int) -> str:

@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftalloc.api.v1 import queue_pb2, types_pb2
+from raftalloc.api.v1 import queue_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.explain import RANGE_BASIS, RANGE_NOT_READY, format_range
+from raftalloc.cli.commands.requests.queue_table import print_pending
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.job.labels import job_columns
 from raftalloc.client.model.queue import build_set_queue_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.settings import QUEUE_BOUNDS, Backfill, Order, Preemption, Reclaim, Reset
@@ -203,24 +202,25 @@ def prioritize(
 def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> None:
     """Fetch and print one page of the queue."""
     queue = queue_pb2.GetQueueResponse()
+    is_past = bool(request.at_index or request.at_time_ms)
 
     async def call(client: Client) -> queue_pb2.ListQueueResponse:
         page = await client.queue.list_queue(request)
         if page.rows and not connection.as_json:
-            queue.CopyFrom(await _read_shortages(client))
+            queue.CopyFrom(await _read_shortages(client, page.index if is_past else 0))
         return page
 
     response = connection.call(call)
 
     def print_text() -> None:
-        _print_pending(response, request.page_after)
-        _print_shortages(queue)
+        print_pending(response, request.page_after, is_past_state=is_past)
+        _print_shortages(queue, response.index if is_past else 0)
 
     connection.show(response, print_text)
 
 
-async def _read_shortages(client: Client) -> queue_pb2.GetQueueResponse:
-    request = queue_pb2.GetQueueRequest(with_shortages=True)
+async def _read_shortages(client: Client, at_index: int) -> queue_pb2.GetQueueResponse:
+    request = queue_pb2.GetQueueRequest(with_shortages=True, at_index=at_index)
     try:
         return await client.queue.get_queue(request)
     except InvalidRequest as error:
@@ -229,13 +229,14 @@ async def _read_shortages(client: Client) -> queue_pb2.GetQueueResponse:
         return queue_pb2.GetQueueResponse()  # The server is older than 0.8.0.
 
 
-def _print_shortages(queue: queue_pb2.GetQueueResponse) -> None:
+def _print_shortages(queue: queue_pb2.GetQueueResponse, at_index: int) -> None:
     lines = [each.message for each in queue.shortages]
     if lines and queue.other_waiting_count:
-        lines.append(f"{queue.other_waiting_count:,} more waiting; see `raftalloc explain REQUEST`")
+        command = "raftalloc explain REQUEST" + (f" --index {at_index}" if at_index else "")
+        lines.append(f"{queue.other_waiting_count:,} more waiting; see `{command}`")
     sys.stdout.flush()
     for line in lines:
-        output.print_line(line, error=not sys.stdout.isatty())  # A script may count the rows.
+        output.print_wrapped(line, error=not sys.stdout.isatty())  # A script may count the rows.
 
 
 def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None:
@@ -308,87 +309,3 @@ def _print_history_settings(settings: queue_pb2.QueueSettings) -> None:
 def _format_preemption_limit(settings: queue_pb2.QueueSettings) -> str:
     limit = settings.preemptions_per_hour
     return f"at most {limit}" if limit else "unlimited"
-
-
-def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
-    if not response.rows:
-        where = f"after position {after}" if after else "in the queue"
-        output.print_line(
-            f"no pending requests {where}", note=f"index {response.index}" if response.index else ""
-        )
-        return
-    optional = job_columns([row.request for row in response.rows])
-    rows = (
-        (
-            str(row.request.position),
-            str(row.request.id),
-            row.request.agent_id,
-            row.request.agent_type,
-            output.enum_name(types_pb2.Priority.Name(row.request.priority)),
-            "overdue" if row.standing > types_pb2.PRIORITY_CRITICAL else str(row.standing),
-            _format_share(row),
-            _format_planned_start(row),
-            _format_estimate(row.request.estimate),
-            _format_demand(row.request),
-            *(cells[number] for cells in optional.values()),
-        )
-        for number, row in enumerate(response.rows)
-    )
-    columns = (
-        "POS#",
-        "REQUEST#",
-        "AGENT",
-        "TYPE",
-        "PRIORITY",
-        "CLASS",
-        "SHARE#",
-        "PLANNED",
-        "ESTIMATE",
-        "RESOURCES",
-        *optional,
-    )
-    output.print_table(output.table("", columns, rows))
-    has_range = [row.request.estimate.likely.median_ms > 0 for row in response.rows]
-    if any(has_range):
-        output.print_line(f"likely: {RANGE_BASIS}")
-    if any(row.request.estimate.likely.unknown == "NOT_READY" for row in response.rows):
-        output.print_line(f"some likely ranges are {RANGE_NOT_READY}")
-    if response.assumptions and not all(has_range):
-        subject = "other estimates" if any(has_range) else "estimates"
-        output.print_line(f"{subject} assume: " + "; ".join(response.assumptions))
-
-
-def _format_demand(request: types_pb2.Allocation) -> str:
-    """Format the amounts of one member, and the number of members if several wait."""
-    amounts = output.format_amounts(request.resources)
-    if request.waiting_count > 1:
-        return f"{amounts} (each of {request.waiting_count} members)"
-    return amounts
-
-
-def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
-    """Format the likely range, or else the estimated start time or the reason it is unknown."""
-    if estimate.likely.median_ms:
-        return f"likely {format_range(estimate.likely)}"
-    if estimate.start_ms:
-        return output.format_time(estimate.start_ms)
-    has_history = estimate.likely.unknown not in ("", "NO_HISTORY")
-    reason = (estimate.likely if has_history else estimate).unknown
-    if reason == "NOT_READY":
-        return "being estimated"
-    return reason.lower().replace("_", " ") or "-"
-
-
-def _format_share(row: queue_pb2.ListQueueResponse.Row) -> str:
-    if row.shortage_share_of:
-        return f"{row.shortage_share_millionths / 10_000:.1f}% of {row.shortage_share_of}"
-    return f"{row.share_millionths / 10_000:.1f}%"
-
-
-def _format_planned_start(row: queue_pb2.ListQueueResponse.Row) -> str:
-    """Format the planned start time, or a dash if there is none."""
-    if row.held_until_ms:
-        return f"holding until {output.format_time(row.held_until_ms)}"
-    if not row.promised_start_ms:
-        return "-"
-    return output.format_time(row.promised_start_ms) + (" (preempting)" if row.claim else "")

@@ -199,7 +199,7 @@ def _print_result(result: allocator_pb2.AllocateResponse) -> None:
         output.print_table(allocation_table(result.granted.allocations))
         first = result.granted.allocations[0]
         if result.granted.imposed_end_ms:
-            output.print_line("", note=describe_imposed_end(result.granted.imposed_end_ms))
+            output.print_wrapped("", note=describe_imposed_end(result.granted.imposed_end_ms))
         elif not (first.expires_ms or first.ends_ms):
             output.print_line("", note="no lease and no duration: held until it is released")
     queued = queued_part(result)
@@ -212,7 +212,7 @@ def _print_result(result: allocator_pb2.AllocateResponse) -> None:
 def _format_wait_end(queued: allocator_pb2.Queued) -> str:
     if is_endless_wait(queued.deadline_ms - to_epoch_ms("now", field="wait")):
         return "it is granted"
-    return output.format_time(queued.deadline_ms)
+    return output.format_brief_time(queued.deadline_ms)
 
 
 def _warn_still_queued(queued: allocator_pb2.Queued) -> None:
@@ -227,7 +227,7 @@ def _warn_still_queued(queued: allocator_pb2.Queued) -> None:
 def _print_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
     """Print the queue position. Set `error` to keep stdout free for the final result."""
     count = f"{queued.waiting_count} members of " if queued.waiting_count > 1 else ""
-    output.print_line(
+    output.print_wrapped(
         f"{count}request {queued.request_id} queued at position {queued.position},"
         f" until {_format_wait_end(queued)}",
         note=describe_reason(queued.why),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
@@ -12,9 +13,13 @@ from raftalloc.client.handles.holders import format_age
 from raftalloc.values.times import is_endless_wait
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.cli.table import Table
+
+_OPTIONAL_COLUMNS: Final = (
+    "ENDS", "CARDS", "WHERE", "AGE", "PROGRAM", "USER", "PROJECT", "PRIORITY", "WORKFLOW", "TOKEN",
+)  # fmt: skip
 
 
 def allocation_table(
@@ -22,12 +27,15 @@ def allocation_table(
     cards: CardNames | None = None,
     *,
     with_age: bool = False,
+    is_past_state: bool = False,
 ) -> Table:
     """Build a table with one row per allocation or pending request."""
     optional = job_columns(allocations)
     if cards is not None and any(allocation.devices for allocation in allocations):
         optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
-    if with_age:
+    if is_past_state:
+        optional.pop("AGE", None)  # An age counts up to the present.
+    elif with_age:
         optional["AGE"] = list(map(format_age, allocations))
     rows = (
         (
@@ -39,7 +47,7 @@ def allocation_table(
             output.format_amounts(allocation.resources),
             format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            _format_end(allocation),
+            _format_end(allocation, is_past_state=is_past_state),
             *(cells[number] for cells in optional.values()),
         )
         for number, allocation in enumerate(allocations)
@@ -53,24 +61,25 @@ def allocation_table(
         "RESOURCES",
         "WHERE",
         "TOKEN#",
-        "UNTIL",
+        "ENDS" if output.is_brief() else "UNTIL",
         *optional,
     )
-    return output.table("", columns, rows)
+    return output.table("", columns, rows, _OPTIONAL_COLUMNS)
 
 
-def _format_end(allocation: types_pb2.Allocation) -> str:
+def _format_end(allocation: types_pb2.Allocation, *, is_past_state: bool) -> str:
     """Return when a wait or a run ends. The expiry of a lease is no end, since its holder renews it."""
+    format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
-        return _format_wait_deadline(allocation)
+        return _format_wait_deadline(allocation, format_time)
     ends = allocation.ended_ms, allocation.preempt_ms, allocation.migrate_ms, allocation.ends_ms
-    return output.format_time(min(filter(None, ends), default=0))
+    return format_time(min(filter(None, ends), default=0))
 
 
-def _format_wait_deadline(request: types_pb2.Allocation) -> str:
+def _format_wait_deadline(request: types_pb2.Allocation, format_time: Callable[[int], str]) -> str:
     if is_endless_wait(request.deadline_ms - request.queued_ms):
         return "no limit"
-    return output.format_time(request.deadline_ms)
+    return format_time(request.deadline_ms)
 
 
 def print_allocation(allocation: types_pb2.Allocation) -> None:
@@ -88,18 +97,18 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("where", format_placement(allocation)),
         ("devices", " ".join(str(number) for number in allocation.devices)),
         ("fencing token", str(allocation.fencing_token or "")),
-        ("waiting since", output.format_time(allocation.queued_ms)),
+        ("waiting since", output.format_brief_time(allocation.queued_ms)),
         ("members waiting", str(allocation.waiting_count or "")),
-        ("wait deadline", _format_wait_deadline(allocation)),
-        ("granted", output.format_time(allocation.granted_ms)),
-        ("lease until", output.format_time(allocation.expires_ms)),
-        ("ends", output.format_time(allocation.ends_ms) + imposed),
-        ("ended", output.format_time(allocation.ended_ms)),
+        ("wait deadline", _format_wait_deadline(allocation, output.format_brief_time)),
+        ("granted", output.format_brief_time(allocation.granted_ms)),
+        ("lease until", output.format_brief_time(allocation.expires_ms)),
+        ("ends", output.format_brief_time(allocation.ends_ms) + imposed),
+        ("ended", output.format_brief_time(allocation.ended_ms)),
         ("ended by", allocation.terminated_by),
         ("reason given", allocation.termination_reason),
         ("reservation", str(allocation.reservation_id or "")),
         ("migrates to", str(allocation.replacement_id or "")),
-        ("migration ends", output.format_time(allocation.migrate_ms)),
+        ("migration ends", output.format_brief_time(allocation.migrate_ms)),
         ("replaces", str(allocation.replaces_id or "")),
         ("index", str(allocation.index or "")),
     ]
@@ -130,4 +139,4 @@ def format_placement(allocation: types_pb2.Allocation) -> str:
 
 def describe_imposed_end(end_ms: int) -> str:
     """Describe the end of an allocation that was requested without a duration."""
-    return f"ends at {output.format_time(end_ms)}, if a reservation needs its resources"
+    return f"ends at {output.format_brief_time(end_ms)}, if a reservation needs its resources"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,6 +14,7 @@ from raftalloc.cli.commands.reservation.tables import (
     print_reservation,
     reservation_table,
     warn_unbooked,
+    without_later_occurrences,
 )
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.cli.default_agent import use_own_agent
@@ -26,6 +28,12 @@ app = typer.Typer(no_args_is_help=True, help="Reserve capacity for a future time
 ReservationId = Annotated[
     str, typer.Argument(metavar="ID", help="Reservation ID, NAME or QUOTA/NAME.")
 ]
+AllOccurrences = Annotated[
+    bool,
+    typer.Option(
+        "--all", help="On a terminal, list every occurrence of a series, not only the next."
+    ),
+]
 
 
 @app.command("list")
@@ -33,15 +41,34 @@ ReservationId = Annotated[
 def list_reservations(
     connection: Connection,
     workflow: Annotated[str, typer.Option(help="Filter by workflow ID.")] = "",
+    everything: AllOccurrences = False,
 ) -> None:
     """List the reservations that have not ended."""
-    show_list(connection, reservations_pb2.ListReservationsRequest(workflow_id=workflow))
+    show_list(
+        connection,
+        reservations_pb2.ListReservationsRequest(workflow_id=workflow),
+        everything=everything,
+    )
 
 
-def show_list(connection: Connection, request: reservations_pb2.ListReservationsRequest) -> None:
+def show_list(
+    connection: Connection, request: reservations_pb2.ListReservationsRequest, *, everything: bool
+) -> None:
     """Fetch and print the reservations."""
     response = connection.call(lambda client: client.reservations.list(request))
-    connection.show(response, lambda: output.print_table(reservation_table(response.reservations)))
+
+    def print_text() -> None:
+        shown = list(response.reservations)
+        if sys.stdout.isatty() and not everything:
+            shown = without_later_occurrences(shown)
+        is_past = bool(request.at_index or request.at_time_ms)
+        output.print_table(reservation_table(shown, is_past_state=is_past))
+        if hidden := len(response.reservations) - len(shown):
+            output.print_line(
+                "", note=f"`--all` also lists {output.pluralize(hidden, 'later occurrence')}"
+            )
+
+    connection.show(response, print_text)
 
 
 @app.command("show")

@@ -26,7 +26,20 @@ _CONDITIONS: Final = {
 }
 
 
-def reservation_table(reservations: Iterable[Reservation]) -> Table:
+def without_later_occurrences(reservations: Iterable[Reservation]) -> list[Reservation]:
+    """Keep the next booked occurrence of each series, and any that is open or at risk."""
+    listed = list(reservations)
+    seen: set[int] = set()
+    later: set[int] = set()
+    for each in sorted(listed, key=lambda each: each.start_ms):
+        if each.template_id and each.state == Reservation.STATE_BOOKED:
+            if each.template_id in seen and not each.risk_reason:
+                later.add(each.id)
+            seen.add(each.template_id)
+    return [each for each in listed if each.id not in later]
+
+
+def reservation_table(reservations: Iterable[Reservation], *, is_past_state: bool = False) -> Table:
     """Build a table with one row per reservation, series or waiting condition."""
     rows = (
         (
@@ -35,14 +48,16 @@ def reservation_table(reservations: Iterable[Reservation]) -> Table:
             each.workflow_id,
             _format_resources(each),
             _format_nodes(each) or "-",
-            _format_start(each),
+            _format_template_start(each)
+            or output.format_relative_time(each.start_ms, is_past_state=is_past_state),
             _format_duration(each),
             "; ".join(_notes(each)),
         )
         for each in reservations
     )
-    columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION", "")
-    return output.table("", columns, rows)
+    notes = "NOTES" if output.is_brief() else ""
+    columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION", notes)
+    return output.table("", columns, rows, ("DURATION", "WORKFLOW", "NODE", "NOTES"))
 
 
 def print_reservation(reservation: Reservation) -> None:
@@ -64,27 +79,29 @@ def print_reservation(reservation: Reservation) -> None:
         ("pool", reservation.pool),
         ("node", _format_nodes(reservation)),
         ("providers", _format_providers(reservation)),
-        ("start", _format_start(reservation)),
+        (
+            "start",
+            _format_template_start(reservation) or output.format_brief_time(reservation.start_ms),
+        ),
         ("duration", _format_duration(reservation)),
-        ("end", output.format_time(reservation.end_ms)),
+        ("end", output.format_brief_time(reservation.end_ms)),
         ("idle timeout", output.format_duration(reservation.idle_timeout_ms)),
-        ("expires", output.format_time(template.expires_ms)),
+        ("expires", output.format_brief_time(template.expires_ms)),
         ("horizon", HORIZON if template.cron else ""),
         ("index", str(reservation.index or "")),
     ]
-    out = output.console()
-    out.print(output.table("", ("", ""), [row for row in rows if row[1] not in ("", "-")]))
+    output.print_table(output.table("", ("", ""), [row for row in rows if row[1] not in ("", "-")]))
     if reservation.nodes:
-        out.print(_node_table(reservation.nodes))
+        output.print_table(_node_table(reservation.nodes))
     if template.occurrences:
-        out.print(_occurrence_table(template))
+        output.print_table(_occurrence_table(template))
 
 
 def warn_unbooked(reservation: Reservation) -> None:
     """Warn on stderr about each window that could not be booked."""
     for each in reservation.template.occurrences:
         if not each.reservation_id:
-            at = f" at {output.format_time(each.start_ms)}" if each.start_ms else ""
+            at = f" at {output.format_brief_time(each.start_ms)}" if each.start_ms else ""
             output.print_line(
                 f"warning: the window{at} could not be booked ({each.code}); it will be retried",
                 error=True,
@@ -137,14 +154,15 @@ def _maintained_provider(reservation: Reservation) -> str:
     return next(iter(reservation.suppliers.values()), "") if reservation.maintenance else ""
 
 
-def _format_start(reservation: Reservation) -> str:
+def _format_template_start(reservation: Reservation) -> str:
+    """Format the schedule or condition, or return "" for a single window."""
     template = reservation.template
     if template.cron:
         return f"{template.cron} ({template.timezone})"
     for field, words in _CONDITIONS.items():
         if name := getattr(template, field):
             return f"{words} {name}"
-    return output.format_time(reservation.start_ms)
+    return ""
 
 
 def _format_duration(reservation: Reservation) -> str:
@@ -188,7 +206,7 @@ def _occurrence_table(template: ReservationTemplate) -> Table:
     rows = (
         (
             str(each.reservation_id or "-"),
-            output.format_time(each.start_ms),
+            output.format_brief_time(each.start_ms),
             _format_local(each.start_ms, template.timezone),
             "booked" if each.reservation_id else f"not booked: {each.code}",
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -204,9 +205,15 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
         for path, certificate in certificates
     ]
     columns = ("file", "subject", "addresses", "expires", "remaining", "serial")
-    table = output.table(str(authority.directory), columns, rows).to_rich()
-    table.columns[-1].no_wrap = True  # A serial number must stay in one piece to be copied.
-    output.console().print(table)
+    table = output.table(
+        str(authority.directory), columns, rows, ("expires", "addresses", "serial")
+    )
+    if sys.stdout.isatty():
+        output.print_table(table)
+        return
+    rich_table = table.to_rich()
+    rich_table.columns[-1].no_wrap = True  # A serial number must stay in one piece to be copied.
+    output.console().print(rich_table)
 
 
 @app.command("secrets")

@@ -169,14 +169,14 @@ def _read_pools(
 
 
 def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfResponse) -> None:
-    start_time = output.format_time(response.at_ms)
-    output.print_line(
+    start_time = output.format_brief_time(response.at_ms)
+    output.print_wrapped(
         f"simulating on the state at index {response.index}",
         note=f"{start_time}; the cluster is not changed",
     )
     for number, (line, outcome) in enumerate(zip(lines, response.outcomes, strict=True), 1):
-        output.print_line(f"{number}. {line}")
-        output.print_line(f"   {describe_outcome(outcome)}")
+        output.print_wrapped(f"{number}. {line}")
+        output.print_wrapped(f"   {describe_outcome(outcome)}")
         _print_events(outcome)
         if outcome.HasField("moved"):
             print_move_effects(outcome.moved)
@@ -201,7 +201,7 @@ def describe_outcome(outcome: simulation_pb2.WhatIfOutcome) -> str:
     if outcome.HasField("rejected"):
         return f"rejected: {outcome.rejected.message}"
     if not outcome.HasField("allocated"):
-        return f"done, at {output.format_time(outcome.at_ms)}"
+        return f"done, at {output.format_brief_time(outcome.at_ms)}"
     return _describe_allocation(outcome.allocated)
 
 
@@ -233,12 +233,12 @@ def _print_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
     ]
     for event in side_effects[:EVENTS_SHOWN]:
         note = ", ".join(
-            filter(None, (EVENT_LABELS.get(event.type), output.format_time(event.at_ms)))
+            filter(None, (EVENT_LABELS.get(event.type), output.format_brief_time(event.at_ms)))
         )
-        output.print_line(f"   {event.type} {_summarize(event)}", note=note)
+        output.print_wrapped(f"   {event.type} {_summarize(event)}", note=note)
     hidden = max(0, len(side_effects) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
     if hidden:
-        output.print_line("", note=f"   and {hidden} more events")
+        output.print_wrapped("", note=f"   and {hidden} more events")
 
 
 def _summarize(event: events_pb2.Event) -> str:
@@ -269,8 +269,8 @@ def _print_usage(
             )
         )
     columns = ("KIND", "USED#", "AFTER#", "CHANGE#", "CAPACITY#", "UNIT")
-    output.print_table(output.table("", columns, rows))
-    output.print_line(
+    output.print_table(output.table("", columns, rows, ("UNIT",)))
+    output.print_wrapped(
         f"{before.active_allocations} -> {after.active_allocations} live,"
         f" {before.waiting_requests} -> {after.waiting_requests} waiting,"
         f" {before.nodes_ready} -> {after.nodes_ready} nodes ready"

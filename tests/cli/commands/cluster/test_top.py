@@ -10,6 +10,8 @@ from rich.console import Console
 
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli.commands.cluster import top
+from raftalloc.cli.screen import fit_table
+from raftalloc.cli.table import Table
 
 KINDS = ("cpu", "memory", "gpu", "disk.nvme", "network", "db_connections", "api_quota.openai")
 
@@ -69,3 +71,8 @@ def test_q_quits_during_a_slow_refresh_and_restores_the_terminal(monkeypatch):
         before = termios.tcgetattr(device)
         asyncio.run(top._run_dashboard(None, 1))
         assert termios.tcgetattr(device) == before
+
+
+def test_long_cell_ends_after_a_whole_word():
+    table = Table("", ("USED",), [("cpu=1/8 memory=0/3000",)])
+    assert fit_table(table, 20)[1].plain.rstrip() == "cpu=1/8 …"

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from raftalloc.api.labels import PROJECT_LABEL
 from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
@@ -95,3 +96,25 @@ def test_compacted_index_error_names_the_oldest_available(fake_cluster, raftallo
     result = raftalloc("at", "nodes", "--index", "5")
     assert result.exit_code == Exit.FAILURE
     assert "the oldest available index is 900" in result.stderr
+
+
+@pytest.mark.parametrize("option", ["--index", "--time"])
+def test_past_queue_names_the_shortages_of_that_moment(option, cli):
+    for name in ("mysql", "oracle"):
+        cli(f"node register {name} --provider db_connections.{name}=1")
+        cli(f"submit db_connections.{name}=1 --agent holder_{name}")
+    cli("submit db_connections.mysql=1 --agent night_1 --wait 1h", Exit.QUEUED)
+    queue = json.loads(cli("queue list --json").stdout)
+    (row,) = queue["rows"]
+    moment = queue["index"] if option == "--index" else row["request"]["queued_ms"]
+    cli(f"allocation cancel {row['request']['id']}")
+    cli("submit db_connections.oracle=1 --agent day_1 --wait 1h", Exit.QUEUED)
+    printed = cli(f"at queue {option} {moment}").output
+    assert "\nmysql: 1 of 1" in printed
+    assert "oracle" not in printed
+
+
+def test_past_allocations_have_no_age(fake_cluster, raftalloc):
+    job = types_pb2.Allocation(id=1, granted_ms=1000, labels={PROJECT_LABEL: "audit"})
+    fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=[job]))
+    assert "AGE" not in raftalloc("at", "allocations", "--index", "7").stdout.split()

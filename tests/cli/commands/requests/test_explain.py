@@ -201,3 +201,22 @@ def test_unlikely_deadlock_appears_only_in_json(fake_cluster, raftalloc):
     fake_cluster.respond("Explain", response)
     assert "deadlock" not in raftalloc("explain", "7").stdout
     assert "possible deadlock" in raftalloc("explain", "7", "--json").stdout
+
+
+def test_each_blocker_is_one_sentence(fake_cluster, raftalloc):
+    blockers = [
+        {"code": "QUOTA_EXCEEDED", "subject": "team", "rule": "limit", "message": "team: no cpu"},
+        {"code": "PREEMPTION", "message": "preempting would not make room"},
+    ]
+    fake_cluster.respond("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, blockers=blockers))
+    assert raftalloc("explain", "7").stdout.splitlines()[1:] == [
+        "cause: quota team: no cpu (QUOTA_EXCEEDED)",
+        "cause: preempting would not make room (PREEMPTION)",
+    ]
+
+
+def test_nodes_are_counted_only_for_a_request_that_needs_one(cli):
+    cli("node register box cpu=4")
+    cli("node register db --provider db_connections=4")
+    assert "1 of 1 nodes are feasible" in cli("explain cpu=1").stdout
+    assert "node" not in cli("explain db_connections=1").stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
@@ -87,3 +88,23 @@ def test_piped_list_keeps_the_shortages_apart_from_the_rows(fake_cluster, raftal
         "GetQueue", queue_pb2.GetQueueResponse(shortages=[{"message": "pg: full"}])
     )
     assert raftalloc("queue", "list").stderr == "pg: full\n"
+
+
+def test_terminal_shows_overdue_requests_holds_and_likely_ranges(fake_cluster, terminal):
+    minute_ms = 60_000
+    now_ms = time.time_ns() // 10**6
+    likely = {"earliest_ms": now_ms + 20 * minute_ms, "latest_ms": now_ms + 40 * minute_ms}
+    rows = [
+        {"request": {"id": 1}, "standing": 5, "held_until_ms": now_ms + 30 * minute_ms},
+        {
+            "request": {"id": 3, "estimate": {"likely": {**likely, "median_ms": now_ms}}},
+            "standing": 2,
+        },
+    ]
+    fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=rows))
+    fake_cluster.respond("GetQueue", queue_pb2.GetQueueResponse())
+    _, overdue, other, note, *_ = terminal("queue list")
+    assert "overdue" in overdue
+    assert "hold ends in 30m" in overdue
+    assert "only quota" in note
+    assert other.split() == ["0", "3", "0.0%", "-", "likely", "in", "20m", "to", "40m"]

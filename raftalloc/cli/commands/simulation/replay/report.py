@@ -19,19 +19,20 @@ _SPARKLINE_WIDTH: Final = 48
 
 def print_report(report: Mapping[str, Any]) -> None:
     """Print the summary, wait time and utilization tables."""
-    console = output.console()
-    console.print(output.table("replay", ("", ""), _summary_rows(report)), "")
+    output.print_table(output.table("replay", ("", ""), _summary_rows(report)))
+    output.print_line("")
     waits = [
         (priority, *(format_seconds(wait[name]) for name in ("p50", "p90", "p99")))
         for priority, wait in report["waits_s"].items()
     ]
-    console.print(output.table("waits", ("priority", "p50#", "p90#", "p99#"), waits), "")
+    output.print_table(output.table("waits", ("priority", "p50#", "p90#", "p99#"), waits))
+    output.print_line("")
     series = report["utilisation_over_time"]["kinds"]
     kinds = [
         (kind, f"{mean:.1%}", f"{report['utilisation_peak'][kind]:.1%}", sparkline(series[kind]))
         for kind, mean in report["utilisation"].items()
     ]
-    console.print(
+    output.print_table(
         output.table("utilisation", ("kind", "mean#", "peak#", "over time (scaled to peak)"), kinds)
     )
 
