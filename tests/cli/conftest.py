@@ -162,7 +162,8 @@ def terminal() -> Callable[..., list[str]]:
                 for stream in ("stdout", "__stdout__", "stderr"):
                     patch.setattr(sys, stream, screen)
                 copy_context().run(app, shlex.split(line), standalone_mode=False)
-        return re.sub(r"\x1b\[[0-9;]*m", "", received.result().decode()).splitlines()
+        text = received.result().decode().rpartition("\x1b[2K")[2]  # A progress bar erases itself.
+        return re.sub(r"\x1b\[[0-9;]*m", "", text).splitlines()
 
     return run
 

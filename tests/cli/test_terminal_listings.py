@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
+from raftalloc.api.v1.reservations_pb2 import ListReservationsResponse
 from raftalloc.cli import output
 
 FLEET = Path(__file__).parents[2] / "examples/compliance/fleet.yaml"
@@ -100,3 +101,21 @@ def test_series_is_listed_with_its_next_occurrence(replica, terminal, cli):
     assert "".join(printed).count("BOOKED") == 1
     assert printed[-1] == f"`--all` also lists {booked - 1} later occurrences"
     assert "".join(terminal("reservation list --all")).count("BOOKED") == booked
+
+
+def test_reservation_that_needs_attention_is_never_hidden(fake_cluster, terminal):
+    booked = {"template_id": 1, "state": "STATE_BOOKED"}
+    reservations = [
+        {
+            "id": 1,
+            "state": "STATE_RECURRING",
+            "template": {"occurrences": [{"code": "NO_CAPACITY"}]},
+        },
+        {"id": 2, "start_ms": 1000, **booked},
+        {"id": 3, "start_ms": 2000, **booked},
+        {"id": 4, "start_ms": 3000, "risk_reason": "NODE_LOST", **booked},
+    ]
+    fake_cluster.respond("Reservations/List", ListReservationsResponse(reservations=reservations))
+    printed = terminal("reservation list", 120)
+    assert [line.split()[0] for line in printed[1:-1]] == ["1", "2", "4"]
+    assert "RECURRING, 1 not booked" in printed[1]

@@ -44,7 +44,7 @@ def reservation_table(reservations: Iterable[Reservation], *, is_past_state: boo
     rows = (
         (
             str(each.id),
-            _format_state(each),
+            _format_listed_state(each),
             each.workflow_id,
             _format_resources(each),
             _format_nodes(each) or "-",
@@ -57,7 +57,7 @@ def reservation_table(reservations: Iterable[Reservation], *, is_past_state: boo
     )
     notes = "NOTES" if output.is_brief() else ""
     columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION", notes)
-    return output.table("", columns, rows, ("DURATION", "WORKFLOW", "NODE", "NOTES"))
+    return output.table("", columns, rows, ("DURATION", "NODE", "WORKFLOW", "NOTES"))
 
 
 def print_reservation(reservation: Reservation) -> None:
@@ -119,6 +119,20 @@ def _format_state(reservation: Reservation) -> str:
     return f"{name}, at risk" if reservation.risk_reason else name
 
 
+def _format_listed_state(reservation: Reservation) -> str:
+    """Format the state. A terminal may hide the notes, so it gets the important ones here."""
+    state = _format_state(reservation)
+    if not output.is_brief():
+        return state
+    if unbooked := _count_unbooked(reservation):
+        return f"{state}, {unbooked} not booked"
+    return f"{state}, maintenance" if reservation.maintenance else state
+
+
+def _count_unbooked(reservation: Reservation) -> int:
+    return sum(not each.reservation_id for each in reservation.template.occurrences)
+
+
 def _format_resources(reservation: Reservation) -> str:
     amounts = output.format_amounts(reservation.resources)
     template = reservation.template
@@ -174,7 +188,7 @@ def _format_duration(reservation: Reservation) -> str:
 
 
 def _notes(reservation: Reservation) -> list[str]:
-    unbooked = sum(not each.reservation_id for each in reservation.template.occurrences)
+    unbooked = _count_unbooked(reservation)
     providers = _format_providers(reservation)
     notes = (
         (reservation.maintenance, "out of service"),
