@@ -26,7 +26,7 @@ from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import charged_parts, undrawn_derived
 from raftalloc.core.scheduler.invariants import check_queue_caches
-from raftalloc.core.scheduler.order.shortages.invariants import check_shortages
+from raftalloc.core.scheduler.order.ranking_resources.invariants import check_ranking_resources
 from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
@@ -55,7 +55,7 @@ def check(state: State) -> list[str]:
         *_check_allocations(state),
         *_check_queue(state),
         *_check_agent_turns(state),
-        *check_shortages(state),
+        *check_ranking_resources(state),
         *check_queue_caches(state),
         *_check_reservations(state),
         *_check_reservation_groups(state),

@@ -17,7 +17,7 @@ from raftalloc.core.fairshare.drf import build_group
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, node, not_none, quota
 from tests.core.support.harness import Harness
 from tests.marks import campaign

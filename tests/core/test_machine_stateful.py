@@ -10,7 +10,7 @@ from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.model.commands import LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import FITS_NOW
-from raftalloc.core.query.explain import explain, explain_pending
+from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.core.scheduler import admission
 from raftalloc.core.scheduler.screening import rules3
 from tests.core.oracle.explanations import check_explanation

@@ -15,6 +15,7 @@ import numpy as np
 from raftalloc.analytics.analysis.forecaster import HISTORY_MIN, Floats
 from raftalloc.analytics.analysis.history import Group, History, View
 from raftalloc.analytics.rollups.capacity import peaks
+from raftalloc.analytics.rollups.capacity.blocked_requests import REVIEWED_MAX, Form, Verdict
 from raftalloc.analytics.rollups.capacity.causes import (
     FLEET_CAUSES,
     providers_of,
@@ -22,7 +23,6 @@ from raftalloc.analytics.rollups.capacity.causes import (
 )
 from raftalloc.analytics.rollups.capacity.inventory import ANY, Series
 from raftalloc.analytics.rollups.capacity.needs import Need
-from raftalloc.analytics.rollups.capacity.shortages import REVIEWED_MAX, Form, Verdict
 from raftalloc.analytics.rollups.measures import (
     BLOCKER,
     BUCKET,
@@ -53,7 +53,7 @@ class Blocked(NamedTuple):
     """The delay of equal requests by one cause. Their `need` is empty if it was not sampled.
 
     Attributes:
-        fleet: The shortage in the fleet at the time, if any. It is often the cause itself.
+        fleet: The cause in the fleet at the time, if any. It is often the cause itself.
     """
 
     cause: str
@@ -130,7 +130,7 @@ class CapacityModel:
         """Yield the causes of the pending requests, and of recent rejections that would recur."""
         reader = self.history.reader
         view = self.history.view
-        for group in self.tracker.shortages.groups.values():
+        for group in self.tracker.blocked_requests.groups.values():
             path = group.form.path
             labels = group.labels
             is_selected = self._concerns_pool(labels[POOL], labels[SHORT_POOL])
@@ -149,7 +149,7 @@ class CapacityModel:
         for cause, forms in by_cause.items():
             for form in forms[:REVIEWED_MAX]:
                 reader.check_deadline()
-                if verdict := self.tracker.shortages.retry(
+                if verdict := self.tracker.blocked_requests.retry(
                     form, without_providers(Blocker.decode(cause)), booked, self._list_fractions
                 ):
                     yield self._hide_verdict(verdict)

@@ -120,13 +120,13 @@ def _find_shortages(model: CapacityModel) -> dict[Series, set[str]]:
     view = model.history.view
     describe = partial(describe_cause_in, model.inventory.fleet)
     found: dict[Series, set[str]] = defaultdict(set)
-    for cause, shortage in set(model.present_shortages()):
-        if shortage and cause.type not in QUOTA_CAUSES:
-            for series in series_of(shortage.segment, shortage.cause.kind):
-                found[series].add(describe(shortage.cause))
-        elif shortage and view.has_fleet:
-            for series in series_of(shortage.segment, shortage.cause.kind):
-                found[series].add(f"{describe(shortage.cause)}, besides the {describe(cause)}")
+    for cause, fleet_cause in set(model.present_shortages()):
+        if fleet_cause and cause.type not in QUOTA_CAUSES:
+            for series in series_of(fleet_cause.segment, fleet_cause.cause.kind):
+                found[series].add(describe(fleet_cause.cause))
+        elif fleet_cause and view.has_fleet:
+            for series in series_of(fleet_cause.segment, fleet_cause.cause.kind):
+                found[series].add(f"{describe(fleet_cause.cause)}, besides the {describe(cause)}")
         elif cause.kind and (
             cause.type in FLEET_CAUSES or (cause.type == QUOTA and not view.has_fleet)
         ):

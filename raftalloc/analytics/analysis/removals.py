@@ -340,7 +340,7 @@ class _Search:
         past = sorted(self._blocked, key=lambda each: (-each.wait_ms, -each.rejections))
         increases = self._find_increases(past)
         blocked = [(each.form, each.fleet, each.cause) for each in past if each.form.need]
-        groups = self._model.tracker.shortages.groups.values()
+        groups = self._model.tracker.blocked_requests.groups.values()
         blocked += [(each.form, each.labels[FLEET], each.labels[CAUSE]) for each in groups]
         short = set()
         held_back: dict[tuple[Need, tuple[str, ...], str], str] = {}
@@ -412,9 +412,9 @@ class _Search:
             for each in self._blocked
             if each.fleet or (each.wait_ms and self._had_backfill(each.form.path))
         }
-        groups = self._model.tracker.shortages.groups.values()
+        groups = self._model.tracker.blocked_requests.groups.values()
         wanted = set()
-        for form in forms.union(each.form for each in groups if each.verdict.shortage):
+        for form in forms.union(each.form for each in groups if each.verdict.fleet_cause):
             need = Need.decode(form.need)
             kinds = [kind for kind, _ in need.demand if inventory.scope(kind) == quantities.NODE]
             if kinds:

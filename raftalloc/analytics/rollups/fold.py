@@ -27,7 +27,7 @@ from raftalloc.analytics.rollups.frames import Array, Frame, Names, pack, unpack
 from raftalloc.analytics.rollups.labels import Labels, registered_site
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.analytics.rollups.reservations import ReservationEvent, Reservations
-from raftalloc.analytics.rollups.supply import Supply, SupplyEvent
+from raftalloc.analytics.rollups.supply import FleetSupply, SupplyEvent
 from raftalloc.analytics.rollups.unpriced_calls import count_unpriced_calls
 from raftalloc.analytics.rollups.waits import Waits
 from raftalloc.analytics.rollups.writer import Limits, Writer
@@ -101,10 +101,10 @@ class Fold:
         self.skipped: list[Skipped] = []
         self.names = Names()
         self.labels = Labels()
-        self.supply = Supply()
+        self.supply = FleetSupply()
         self.reservations = Reservations(self.labels)
         self.capacity = CapacityTracker(self.labels, self.reservations)
-        self.demand = Demand(self.labels, self.capacity.shortages.change)
+        self.demand = Demand(self.labels, self.capacity.blocked_requests.change)
         self.waits = Waits(self.labels, self.demand)
         self.knows_gpu_models = True
         self.allocations = Allocations(self.names, self.labels, self.reservations)
@@ -140,7 +140,7 @@ class Fold:
             self.apply(events)
             rejections = [event for event in events if type(event) is Refused]
             for rejection, command in rejected_requests(block, rejections):
-                self.capacity.shortages.reject(self.now_ms, rejection, command)
+                self.capacity.blocked_requests.reject(self.now_ms, rejection, command)
             count_unpriced_calls(self.now_ms, block, rejections, self.labels, self.facts)
         for batch in self._batches:
             if table := tables.get(batch.type_id):

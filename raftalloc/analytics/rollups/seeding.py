@@ -107,7 +107,7 @@ def adopt_inventory(fold: Fold, events: Sequence[Event]) -> None:
         elif isinstance(event, Queued) and event.request_id in fold.demand.requests:
             members = fold.demand.requests[event.request_id].remaining
             capacity.apply(at_ms, event, fold.facts)
-            capacity.shortages.change(at_ms, event.request_id, members, members, fold.facts)
+            capacity.blocked_requests.change(at_ms, event.request_id, members, members, fold.facts)
     fold.charge_capacity()
     capacity.is_stale = True
 

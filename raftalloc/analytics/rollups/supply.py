@@ -52,7 +52,7 @@ class _Supplier(NamedTuple):
     shares: Vector = ()
 
 
-class Supply:
+class FleetSupply:
     """The nodes and providers, and the free amount of each of their kinds."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.root import State
 
-Shortage = tuple[CapacityAwaited, int]
+WatchedWait = tuple[CapacityAwaited, int]
 """A wait and a fleet row."""
 
 
@@ -26,7 +26,7 @@ def apply_wait_event(state: State, event: CapacityAwaited | CapacityWaitEnded) -
         invalidation.on_hold_changed(state, event.suppliers)
 
 
-def before_release(state: State, rows: Iterable[int]) -> list[Shortage]:
+def before_release(state: State, rows: Iterable[int]) -> list[WatchedWait]:
     """Return the waits that a release could help on each row. See also `at_risk.watched_rows`."""
     return [
         (wait, row)
@@ -36,8 +36,8 @@ def before_release(state: State, rows: Iterable[int]) -> list[Shortage]:
     ]
 
 
-def after_release(state: State, shortages: list[Shortage]) -> None:
-    for wait, row in work.counted(shortages, 10):
+def after_release(state: State, watched: list[WatchedWait]) -> None:
+    for wait, row in work.counted(watched, 10):
         if _has_room(state, wait, row):
             _retry(state, wait)
 

@@ -21,7 +21,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import counting
-from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT, Shortage
+from raftalloc.core.fairshare.ranking_resources import ALLOCATION_COUNT, RankingResource
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
 from raftalloc.core.quota.model_usage import charged_by_plan, unreserved_columns
@@ -115,14 +115,14 @@ class BorrowingOverlay:
             cached = self._shares[position] = (weighted, unweighted)
         return cached
 
-    def share_of(self, shortage: Shortage, position: TreePosition, change: int = 0) -> Share:
-        """Return a share of a shortage, counting the overlay's charges of its kind and `change`."""
+    def share_of(self, resource: RankingResource, position: TreePosition, change: int = 0) -> Share:
+        """Return a share of a ranking resource, counting the overlay's charges of its kind and `change`."""
         row, is_direct = position
-        kind = shortage.units.kind
+        kind = resource.units.kind
         if kind != ALLOCATION_COUNT:
             change += self.borrowed(position, kind)
             change -= BorrowingOverlay(self._state).borrowed(position, kind)
-        return shortage.share(self._state, ~row if is_direct else row, change)
+        return resource.share(self._state, ~row if is_direct else row, change)
 
     def _dominant(self, position: TreePosition, weight: int) -> Share:
         row, is_direct = position

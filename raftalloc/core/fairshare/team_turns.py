@@ -1,7 +1,7 @@
-"""Let teams with equal shares of a shortage take turns, departments first (the rule `team_turns`).
+"""Let teams with equal shares of a ranking resource take turns, departments first (the rule `team_turns`).
 
 Holdings cannot divide a single slot, since all are equal whenever it is free. The team that got some of
-the shortage least recently then goes first, however many agents and requests the others have.
+the resource least recently then goes first, however many agents and requests the others have.
 A team within its nominal quota has a share of 0, and needs no turn.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from raftalloc.core import work
 from raftalloc.core.fairshare.drf import Requester
 from raftalloc.core.fairshare.hierarchy import is_group, ranking_path
-from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT, Shortage
+from raftalloc.core.fairshare.ranking_resources import ALLOCATION_COUNT, RankingResource
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quantities import GPU, GPU_COLUMN
 from raftalloc.core.state.queue.team_services import Source, Team
@@ -40,7 +40,7 @@ def forget_services(state: State) -> None:
 
 
 def turn_of(state: State, requester: Requester) -> TeamTurn:
-    """Return a requester's turn. Without a shortage, it ties with a team that has had none."""
+    """Return a requester's turn. Without a ranking resource, it ties with a team that has had none."""
     agent_type, basis = requester
     if isinstance(basis, int):
         return UNSERVED
@@ -60,11 +60,11 @@ def _teams(state: State, agent_type: str) -> list[Team]:
     return [*teams, (agent_type, True)] if is_group(state, row) else teams
 
 
-def _last_services(state: State, teams: list[Team], shortage: Shortage) -> Iterator[int]:
+def _last_services(state: State, teams: list[Team], resource: RankingResource) -> Iterator[int]:
     for team in teams:
-        if _has_unused_nominal(state, team, shortage.units.kind):
+        if _has_unused_nominal(state, team, resource.units.kind):
             yield _WITHIN_NOMINAL
-        elif token := _last_service(state, team, shortage):
+        elif token := _last_service(state, team, resource):
             yield token
         else:
             break
@@ -80,17 +80,17 @@ def _has_unused_nominal(state: State, team: Team, kind: int) -> bool:
     return bool(lending.load[row, kind] < lending.quota[row, kind])
 
 
-def _last_service(state: State, team: Team, shortage: Shortage) -> int:
+def _last_service(state: State, team: Team, resource: RankingResource) -> int:
     tokens = state.queue.team_services.by_team.get(team, {})
     for source in reversed(tokens):
-        if _is_part_of(state, source, shortage):
+        if _is_part_of(state, source, resource):
             return tokens[source]
     return 0
 
 
-def _is_part_of(state: State, source: Source, shortage: Shortage) -> bool:
+def _is_part_of(state: State, source: Source, resource: RankingResource) -> bool:
     kinds = state.kinds
-    kind, places = shortage.units
+    kind, places = resource.units
     column = kinds.column(source.kind)
     if places is None and kind not in kinds.models:
         return kind in (column, kinds.sum_of.get(column), ALLOCATION_COUNT)

@@ -3,7 +3,7 @@
 Under fair sharing every grant and release can change the order. However, DRF shares are monotonic in
 usage at every level of the quota tree. If A's share after all of a run's grants is below B's after
 all of its releases, then A ranks ahead of B throughout the run. There are no bounds for ranks by nominal
-quota, nor for a run that changes which kinds are contested, or that `shortage_guard` does not pass.
+quota, nor for a run that changes which kinds are contested, or that `ranking_resource_guard` does not pass.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare import contested, counting, drf, nominal, team_turns
 from raftalloc.core.fairshare.agents import newcomer_service, turn_in_type
-from raftalloc.core.fastpath import shortage_guard
+from raftalloc.core.fastpath import ranking_resource_guard
 from raftalloc.core.fastpath.agent_turns import WaitingHolders
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
@@ -105,7 +105,7 @@ class OrderBounds:
             if nominal.ranks_by_nominal(state) or not self._loses_ties(quota, rivals.get(own, [])):
                 return False
             if list(rivals) == [own]:
-                return self._keeps_shortages
+                return self._keeps_ranking_resources
             if not highest:
                 return False
             rival = next(share for share, requester in highest if requester != own)
@@ -148,7 +148,7 @@ class OrderBounds:
             state.queue.has_subpriorities()
             or nominal.ranks_by_nominal(state)
             or not _IS_ORDER_BOUNDED
-            or not self._keeps_shortages
+            or not self._keeps_ranking_resources
         ):
             yield from slots.tolist()
             return
@@ -238,16 +238,20 @@ class OrderBounds:
         """Whether the run may change the share of a quota whose usage it does not change."""
         if not counting.of(self._state).DEPENDS_ON_OTHERS:
             return False
-        if self._may_overflow or self._releases_in_foreign_pool or not self._keeps_shortages:
+        if (
+            self._may_overflow
+            or self._releases_in_foreign_pool
+            or not self._keeps_ranking_resources
+        ):
             return True
         states = self._min_usage_state, self._state, self._max_usage_state
         fewest, current, most = map(contested.sole_users, states)
         return any(contested.changes_shares(self._state, current, each) for each in (fewest, most))
 
     @cached_property
-    def _keeps_shortages(self) -> bool:
-        """Whether pending requests keep their shortages, and new ones have none."""
-        return shortage_guard.check(self._state, self._run).holds
+    def _keeps_ranking_resources(self) -> bool:
+        """Whether pending requests keep their ranking resources, and new ones have none."""
+        return ranking_resource_guard.check(self._state, self._run).holds
 
     @cached_property
     def _may_overflow(self) -> bool:

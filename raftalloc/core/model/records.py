@@ -123,8 +123,8 @@ class PendingRequestView:
 
 
 @dataclass(frozen=True, slots=True)
-class ShortageShare:
-    """The name of a shortage, and each (quota, share in millionths) from the top of the tree down."""
+class ResourceShare:
+    """The name of a ranking resource, and each (quota, share in millionths) from the top of the tree down."""
 
     subject: str
     levels: tuple[tuple[str, int], ...]
@@ -148,7 +148,7 @@ class QueueRow:
     planned_start_ms: int
     claim: bool
     held_until_ms: int = 0
-    shortage_share: ShortageShare | None = None
+    resource_share: ResourceShare | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,7 +377,7 @@ class Explanation:
         feasible: Number of nodes that fit the primary demand.
         alternative: Number of the alternative that fits now; 0 for the primary demand.
         levels: (quota, share in millionths) from the top of the tree down. Under fair-share
-            ordering, these rank the request within its priority class, unless it has a `shortage_share`.
+            ordering, these rank the request within its priority class, unless it has a `resource_share`.
         bursts: (quota, latest end time) for each burst that the request would use.
         rules: (quota, rule) for active or scheduled adjustments of the request's quotas.
         never: The reason the request would be rejected even by an idle cluster.
@@ -399,7 +399,7 @@ class Explanation:
     never: Rejection | None = None
     imposed_end_ms: int = 0
     reservation_id: int = 0
-    shortage_share: ShortageShare | None = None
+    resource_share: ResourceShare | None = None
 
 
 RAISE_QUOTA: Final = "RAISE_QUOTA"

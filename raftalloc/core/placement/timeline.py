@@ -44,7 +44,7 @@ from raftalloc.core.state.reservations.bookings import (
     accumulate,
     join_bookings,
 )
-from raftalloc.core.state.reservations.spare_capacity import Profile as Profile
+from raftalloc.core.state.reservations.spare_capacity import CapacityProfile as CapacityProfile
 from raftalloc.core.state.reservations.spare_capacity import SpareCapacity
 from raftalloc.core.state.root import State
 
@@ -172,7 +172,7 @@ def allocations_on(state: State, row: int) -> Column:
 
 def build_profile(
     state: State, row: int, times: Column, *, victims: bool = False, ended: Column | None = None
-) -> Profile:
+) -> CapacityProfile:
     """Project a row to ascending `times` in one pass, without the allocation rows in `ended`."""
     rows = allocations_on(state, row)
     ends = release_times(state, rows, victims=victims)
@@ -198,7 +198,7 @@ def build_profile(
     # change. The cumulative sum then carries it to the later steps.
     changes_by_step = changes._replace(rows=times.searchsorted(changes.times))
     changes_by_step.add_to(free, device_free)
-    return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
+    return CapacityProfile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
 
 
 def _preempted_draws(state: State, rows: Column) -> Iterator[Changes]:
@@ -217,7 +217,7 @@ def _preempted_draws(state: State, rows: Column) -> Iterator[Changes]:
         yield freed._replace(times=np.full_like(freed.times, end_ms), amounts=-freed.amounts)
 
 
-def build_booked_profile(state: State, row: int) -> Profile:
+def build_booked_profile(state: State, row: int) -> CapacityProfile:
     """Project a row to the starts of its upcoming reservations."""
     starts = state.reservations.bookings.on_row(row).start_ms
     return build_profile(state, row, np.unique(starts[starts > 0]))
@@ -248,7 +248,7 @@ def full_spare_table(state: State) -> SpareCapacity:
     return spare
 
 
-def booked_profile(state: State, row: int) -> Profile:
+def booked_profile(state: State, row: int) -> CapacityProfile:
     """Return the cached `build_booked_profile`. The arrays must not be modified."""
     spare = spare_table(state)
     if row in spare.missing:

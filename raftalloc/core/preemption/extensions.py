@@ -21,7 +21,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.placement.reservations import charged_at
-from raftalloc.core.placement.timeline import Profile, build_profile
+from raftalloc.core.placement.timeline import CapacityProfile, build_profile
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.model_usage import Parts, reserved_columns, unreserved_charges
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
@@ -63,7 +63,7 @@ class ExtensionTrial:
         self._state = state
         ends = state.allocations.table.columns["ends_ms"][rows]
         self._from_times = np.unique(np.maximum(ends, state.now_ms))
-        self._suppliers: dict[int, tuple[BookingColumns, Profile]] = {}
+        self._suppliers: dict[int, tuple[BookingColumns, CapacityProfile]] = {}
         self._quota_times = self._times_with(state.reservations.bookings.starts())
         # The usage that extensions add at each of those times, by quota row and kind column.
         self._added: dict[tuple[int, int], Column] = {}

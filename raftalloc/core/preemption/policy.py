@@ -11,7 +11,7 @@ request counts as already charged.
   resort may that leave the borrower below its own nominal quota.
 - If the reclaim setting is `fair`, a borrower may preempt equal or lower priorities if its share ends
   up no higher than the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
-  The same must hold for their shares of the request's shortages, by which the queue ranks them.
+  The same must hold for their shares of the request's ranking resources, by which the queue ranks them.
 
 A side remains an owner if it also requests kinds of which it has no nominal quota, such as memory
 beside its GPUs. The exception is a kind that the request lacks and another quota owns. Otherwise the
@@ -44,7 +44,7 @@ from raftalloc.core.fairshare.borrowers import (
     common_prefix_length,
     is_fair_preemption,
 )
-from raftalloc.core.fairshare.shortages import Shortage
+from raftalloc.core.fairshare.ranking_resources import RankingResource
 from raftalloc.core.fairshare.units import Units
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM, RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
@@ -59,7 +59,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
 from raftalloc.core.quota.model_usage import Parts, unreserved_charges
-from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.core.state.quotas.shares import ZERO_SHARE, SharePath, compare_share_paths, is_less
 from raftalloc.core.state.root import State
 
@@ -262,17 +262,17 @@ class VictimPolicy:
         return is_fair_preemption(self._initial.share(side), loss.share_before, loss.share_after)
 
     def _undoes_order(self, side: TreePosition, other: TreePosition, victims: list[int]) -> bool:
-        """Return whether a loss would leave the other side the smaller share of a shortage.
+        """Return whether a loss would leave the other side the smaller share of a ranking resource.
 
         The queue order would then give it those units again.
         """
         other_row, is_direct = other
         if not (is_direct or self._state.quotas.weights[other_row]):
             return False  # A zero-weight quota may borrow only uncontended capacity.
-        for shortage in self._shortages:
-            if lost := self._held_by(victims, shortage.units):
-                own_share = self._initial.share_of(shortage, side)
-                if is_less(self._current.share_of(shortage, other, -lost), own_share):
+        for resource in self._ranking_resources:
+            if lost := self._held_by(victims, resource.units):
+                own_share = self._initial.share_of(resource, side)
+                if is_less(self._current.share_of(resource, other, -lost), own_share):
                     return True
         return False
 
@@ -283,8 +283,8 @@ class VictimPolicy:
         return sum(units.held_by(self._state, victim) for victim in victims)
 
     @cached_property
-    def _shortages(self) -> list[Shortage]:
-        return shortages.awaited_by(self._state, self._request_id)
+    def _ranking_resources(self) -> list[RankingResource]:
+        return resource_index.awaited_by(self._state, self._request_id)
 
     def _could_be_reclaimed_by(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
         """Return whether `fair` reclaim would let a requeued victim take from the request's side."""

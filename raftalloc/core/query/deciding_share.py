@@ -1,4 +1,4 @@
-"""Describe the share of a shortage by which a request ranks."""
+"""Describe the share of a ranking resource by which a request ranks."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.fairshare import drf
-from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT, Shortage
+from raftalloc.core.fairshare.ranking_resources import ALLOCATION_COUNT, RankingResource
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU_COLUMN
-from raftalloc.core.model.records import ShortageShare
+from raftalloc.core.model.records import ResourceShare
 from raftalloc.core.scheduler.order.requesters import ranking_key
 from raftalloc.core.state.quotas.shares import compare_share_paths, to_millionths
 from raftalloc.core.state.root import State
@@ -20,7 +20,7 @@ from raftalloc.core.state.root import State
 _NAMES_MAX = 3
 
 
-def shortage_share(state: State, queued: Queued, view: TenantView | None) -> ShortageShare | None:
+def resource_share(state: State, queued: Queued, view: TenantView | None) -> ResourceShare | None:
     """Return the share of a new or pending request, or None if it ranks by its dominant share."""
     is_new = queued.request_id not in state.queue.requests
     agent_type, basis = ranking_key(state, queued, queued if is_new else None)
@@ -30,20 +30,20 @@ def shortage_share(state: State, queued: Queued, view: TenantView | None) -> Sho
     largest = by_path[max(by_path, key=cmp_to_key(compare_share_paths))]
     levels = drf.named_levels(state, (agent_type, (largest,)))
     shares = tuple((name, to_millionths(share)) for name, share in levels)
-    return ShortageShare(_name(state, largest, view), shares)
+    return ResourceShare(_name(state, largest, view), shares)
 
 
-def _name(state: State, shortage: Shortage, view: TenantView | None) -> str:
+def _name(state: State, resource: RankingResource, view: TenantView | None) -> str:
     """Name the suppliers that the caller may see, or else the kind."""
-    kind, places = shortage.units
+    kind, places = resource.units
     fleet = state.fleet
     kind_name = "allocations" if kind == ALLOCATION_COUNT else state.kinds.names[kind]
-    if shortage.limit_row >= 0:
-        quota = state.quotas.names[shortage.limit_row]
+    if resource.limit_row >= 0:
+        quota = state.quotas.names[resource.limit_row]
         return f"{kind_name} in {quota}" if view is None or view.knows_quota(quota) else kind_name
     if places is None:
         return kind_name
-    if kind != GPU_COLUMN and fleet.matrix.capacity[places, kind].sum() < shortage.total:
+    if kind != GPU_COLUMN and fleet.matrix.capacity[places, kind].sum() < resource.total:
         return kind_name  # The total includes further providers that other requests accept.
     rows = np.flatnonzero(places.any(axis=1) if kind == GPU_COLUMN else places).tolist()
     visible = (
@@ -53,7 +53,7 @@ def _name(state: State, shortage: Shortage, view: TenantView | None) -> str:
         return kind_name
     if kind == GPU_COLUMN:
         # The total may include further cards that other requests accept.
-        cards = int(places[visible].sum()) if view else shortage.total // DEVICE_UNITS
+        cards = int(places[visible].sum()) if view else resource.total // DEVICE_UNITS
         return "1 GPU" if cards == 1 else f"{cards} GPUs"
     if len(visible) > _NAMES_MAX:
         return f"{len(visible)} providers"

@@ -42,7 +42,7 @@ _LIMIT_CHECK_COST: Final = 40
 _AMOUNT_MAX: Final = (1 << 63) - 1
 
 
-class ScarceKind(NamedTuple):
+class Shortage(NamedTuple):
     """A kind that is short in the fleet, in a quota's subtree, or for one agent of that quota.
 
     Attributes:
@@ -92,7 +92,7 @@ class LargestAgentTypes(NamedTuple):
 
 def find_shortage(
     state: State, command: Allocate, origin: Origin, rejection: Rejection
-) -> ScarceKind | None:
+) -> Shortage | None:
     """Return the shortage behind a rejection, or None if a release would not help."""
     if rejection.code not in (rejections.NO_CAPACITY, rejections.QUOTA_EXCEEDED):
         return None
@@ -100,19 +100,19 @@ def find_shortage(
     kind = requested_kind(next(kinds, command.demand[0][0]))
     if rejection.code == rejections.NO_CAPACITY:
         if state.kinds.scope(kind) != PROVIDER:
-            return ScarceKind(kind)
+            return Shortage(kind)
         return fleet_shortage(state, to_queued(state, command, origin), kind)
     is_per_agent = rejection.field.startswith("agent_id")
-    return ScarceKind(kind, rejection.subject, command.agent_id if is_per_agent else "")
+    return Shortage(kind, rejection.subject, command.agent_id if is_per_agent else "")
 
 
-def fleet_shortage(state: State, queued: Queued, kind: str) -> ScarceKind:
+def fleet_shortage(state: State, queued: Queued, kind: str) -> Shortage:
     """Return the shortage of a kind on the providers that a request may use, or on all nodes."""
     demand = compile_request(state, queued)
     column = state.kinds.column(kind)
     if isinstance(demand, str) or column not in dict(demand.provider_parts):
-        return ScarceKind(kind)
-    return ScarceKind(kind, suppliers=offering_providers(state, demand, column).tobytes())
+        return Shortage(kind)
+    return Shortage(kind, suppliers=offering_providers(state, demand, column).tobytes())
 
 
 def offering_providers(state: State, demand: Demand, column: int) -> Column:
@@ -129,7 +129,7 @@ def scan_cost(state: State) -> int:
 
 
 def largest_holders(
-    state: State, shortage: ScarceKind, requester: str, view: TenantView | None
+    state: State, shortage: Shortage, requester: str, view: TenantView | None
 ) -> list[Holder]:
     """Return the largest visible holders, and then the agent `requester` if it holds less."""
     work.spend(scan_cost(state))
@@ -150,7 +150,7 @@ def largest_holders(
 
 
 def largest_agent_types(
-    state: State, shortage: ScarceKind, view: TenantView | None
+    state: State, shortage: Shortage, view: TenantView | None
 ) -> LargestAgentTypes:
     """Return the agent types that tie for holding the most."""
     work.spend(scan_cost(state))
@@ -178,7 +178,7 @@ def _sum_by(groups: Column, amounts: Column) -> Column:
     return totals
 
 
-def all_holders_wait(state: State, shortage: ScarceKind) -> bool:
+def all_holders_wait(state: State, shortage: Shortage) -> bool:
     """Return whether a kind or a count has holders, and each has a pending request for more of it."""
     work.spend(scan_cost(state))
     rows, _ = _holdings(state, shortage, view=None)
@@ -187,7 +187,7 @@ def all_holders_wait(state: State, shortage: ScarceKind) -> bool:
     return bool(len(holders) and np.isin(holders, waiting).all())
 
 
-def is_ordinary_wait(state: State, shortage: ScarceKind) -> bool:
+def is_ordinary_wait(state: State, shortage: Shortage) -> bool:
     """Return whether something other than a deadlock explains why `all_holders_wait`.
 
     A holder with an end time releases by itself. A default ID or a per-agent limit suggests that an
@@ -206,7 +206,7 @@ def is_ordinary_wait(state: State, shortage: ScarceKind) -> bool:
     )
 
 
-def _requests_for(state: State, shortage: ScarceKind) -> Iterator[Queued]:
+def _requests_for(state: State, shortage: Shortage) -> Iterator[Queued]:
     """Yield the oldest pending requests that would add to a shortage."""
     counted_rows = {} if shortage.kind else dict.fromkeys(_subtree_rows(state, shortage.quota))
     oldest = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
@@ -239,7 +239,7 @@ def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
     return any(check_agent_limits(state, charge, chain))
 
 
-def _holdings(state: State, shortage: ScarceKind, view: TenantView | None) -> tuple[Column, Column]:
+def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:
     """Return the rows of the visible allocations that add to a shortage, and their amounts."""
     table = state.allocations.table
     columns = table.columns
@@ -260,7 +260,7 @@ def _holdings(state: State, shortage: ScarceKind, view: TenantView | None) -> tu
     return rows, amounts[rows]
 
 
-def _amounts(state: State, shortage: ScarceKind) -> Column:
+def _amounts(state: State, shortage: Shortage) -> Column:
     """Return each allocation row's amount of a shortage's kind, on its suppliers and models."""
     table = state.allocations.table
     columns = table.columns

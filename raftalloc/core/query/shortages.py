@@ -23,8 +23,8 @@ from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.roles import blocking_role
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.query.explain import quota_shortfalls
-from raftalloc.core.query.holders import ScarceKind, offering_providers
+from raftalloc.core.query.explanation.explain import quota_shortfalls
+from raftalloc.core.query.holders import Shortage, offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.state.fleet.matrix import exact_sum
@@ -78,7 +78,7 @@ class Survey:
         self._view = view
         self.by_slot = count_waiters(state, state.queue.columns.fields().slot, self._visible())
         self.is_partial = len(self.by_slot) > BUCKETS_MAX
-        self.shortages: dict[ScarceKind, Contention] = {}
+        self.shortages: dict[Shortage, Contention] = {}
         longest = max(self.by_slot, key=lambda slot: self.by_slot[slot].requests, default=-1)
         slots = sorted(self._take_turns(), key=lambda slot: slot not in (first_slot, longest))
         behind = []
@@ -90,11 +90,11 @@ class Survey:
         for slot in behind if self.shortages else ():
             self._add(slot, self._find_contested(bucket_head(state, slot)))
 
-    def of_request(self, queued: Queued) -> list[ScarceKind]:
+    def of_request(self, queued: Queued) -> list[Shortage]:
         """Return the shortages of a pending or hypothetical request, and add the missing ones."""
         return self._find_lacking(queued) or self._find_contested(queued)
 
-    def by_agent(self, shortage: ScarceKind) -> dict[Agent, Waiters]:
+    def by_agent(self, shortage: Shortage) -> dict[Agent, Waiters]:
         """Return each agent's waiters for a per-agent limit, under which a bucket has one agent."""
         found: dict[Agent, Waiters] = {}
         for slot in work.counted(self.shortages[shortage].slots, 3):
@@ -119,13 +119,13 @@ class Survey:
             turns[slot] = by_shape[shape] = by_shape.get(shape, 0) + 1
         return sorted(turns, key=turns.__getitem__)
 
-    def _add(self, slot: int, shortages: list[ScarceKind]) -> None:
+    def _add(self, slot: int, shortages: list[Shortage]) -> None:
         for shortage in shortages:
             found = self.shortages[shortage]
             found.slots.append(slot)
             found.waiters = found.waiters.plus(self.by_slot[slot])
 
-    def _find_lacking(self, queued: Queued) -> list[ScarceKind]:
+    def _find_lacking(self, queued: Queued) -> list[Shortage]:
         state = self._state
         rules = dict(_exceeded_rules(state, queued))
         supplies = (each for each, is_short in _supplies(state, queued) if is_short)
@@ -135,10 +135,10 @@ class Survey:
                 self.shortages[each] = Contention(rules.get(each) or _supply_usage(state, each))
         return [each for each in lacking if each in self.shortages]
 
-    def _find_contested(self, queued: Queued) -> list[ScarceKind]:
+    def _find_contested(self, queued: Queued) -> list[Shortage]:
         return [each for each in dict(_supplies(self._state, queued)) if each in self.shortages]
 
-    def _sees(self, shortage: ScarceKind) -> bool:
+    def _sees(self, shortage: Shortage) -> bool:
         if self._view is None:
             return True
         if shortage.quota:
@@ -146,7 +146,7 @@ class Survey:
         return all(map(self._view.sees_pool, supplier_pools(self._state, shortage)))
 
 
-def supplier_pools(state: State, shortage: ScarceKind) -> list[str]:
+def supplier_pools(state: State, shortage: Shortage) -> list[str]:
     rows = work.counted(shortage.supplier_rows.tolist(), 1)
     return list(dict.fromkeys(map(state.fleet.pool, rows)))
 
@@ -165,20 +165,20 @@ def count_waiters(state: State, groups: Column, selected: Mask | slice) -> dict[
     return {group: Waiters(counts.item(group), oldest_ms.item(group)) for group in found}
 
 
-def short_providers(state: State, queued: Queued) -> Iterator[ScarceKind]:
+def short_providers(state: State, queued: Queued) -> Iterator[Shortage]:
     """Yield the kinds of which the providers that a request may use have too little."""
     for _, demand, members in _demands(state, queued):
         yield from (each for each, is_short in _providers(state, demand, members) if is_short)
 
 
-def _exceeded_rules(state: State, queued: Queued) -> Iterator[tuple[ScarceKind, Usage]]:
+def _exceeded_rules(state: State, queued: Queued) -> Iterator[tuple[Shortage, Usage]]:
     if queued.reservation_id or state.recovery.paused_index:
         return
     for option, demand in feasibility.known_choices(state, queued):
         members = feasibility.required_members(state, option)
         for each in quota_shortfalls(state, option, demand, members, None):
             blocker = checks.to_blocker(state, each)
-            shortage = ScarceKind(blocker.kind, blocker.subject, rule=each.rule)
+            shortage = Shortage(blocker.kind, blocker.subject, rule=each.rule)
             yield shortage, Usage(each.limit - each.free - each.booked, each.limit, each.booked)
 
 
@@ -195,7 +195,7 @@ def _demands(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand, int
         yield option, demand, members
 
 
-def _supplies(state: State, queued: Queued) -> Iterator[tuple[ScarceKind, bool]]:
+def _supplies(state: State, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
     """Yield each requested kind with its possible suppliers, and whether they have too little."""
     for option, demand, members in _demands(state, queued):
         yield from _providers(state, demand, members)
@@ -203,18 +203,18 @@ def _supplies(state: State, queued: Queued) -> Iterator[tuple[ScarceKind, bool]]
             yield from _nodes(state, demand, members, option.terms.gpu_memory_mib)
 
 
-def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[ScarceKind, bool]]:
+def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[Shortage, bool]]:
     fleet = state.fleet
     for column, amount in demand.provider_parts:
         if len(rows := offering_providers(state, demand, column)):
             fitting = (fleet.matrix.free[rows, column] // amount).clip(0, members)
-            shortage = ScarceKind(state.kinds.names[column], suppliers=rows.tobytes())
+            shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
             yield shortage, bool(fitting[fleet.is_ready[rows]].sum() < members)
 
 
 def _nodes(
     state: State, demand: Demand, members: int, card_mib: int
-) -> Iterator[tuple[ScarceKind, bool]]:
+) -> Iterator[tuple[Shortage, bool]]:
     fleet = state.fleet
     is_usable = eligible_nodes(state, demand) & fleet.is_node
     work.spend(len(is_usable) // 8)
@@ -228,7 +228,7 @@ def _nodes(
         return
     fitting = {}
     for column, amount in demand.node_parts:
-        shortage = ScarceKind(state.kinds.names[column], suppliers=rows.tobytes())
+        shortage = Shortage(state.kinds.names[column], suppliers=rows.tobytes())
         counts = fleet.matrix.free[rows, column] // amount
         if shortage.kind == GPU:
             shortage = shortage._replace(models=demand.models)
@@ -243,7 +243,7 @@ def _nodes(
         yield each, total < members or (not fits and total == min(totals.values()))
 
 
-def _supply_usage(state: State, shortage: ScarceKind) -> Usage:
+def _supply_usage(state: State, shortage: Shortage) -> Usage:
     fleet = state.fleet
     rows = shortage.supplier_rows
     column = state.kinds.column(shortage.kind)

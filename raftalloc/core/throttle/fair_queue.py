@@ -85,7 +85,7 @@ class Turn(NamedTuple):
     sleeps: bool = False
 
 
-class _Supply(NamedTuple):
+class _BucketView(NamedTuple):
     """One bucket as the caller sees it.
 
     Attributes:
@@ -161,7 +161,7 @@ class FairQueue:
                 self._teammates = self._positions[depth].teammates
         if self._sharers > 1 and route.rank != ALLOCATION_RANK and not self._positions:
             self._teammates = max(1, self._sharers - count_outranked(route))
-        self._supplies: list[_Supply] = []
+        self._views: list[_BucketView] = []
         self._has_passed_model = previous is not None and _has_passed_model(previous, route)
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
@@ -169,23 +169,23 @@ class FairQueue:
         # A holder that requests tokens in advance of its calls has no `need`. It asks for one of each dimension.
         least = need or tuple((dimension, 1) for dimension, _ in want)
         amounts = dict(least)
-        self._supplies = self._find_supplies(least)
-        shortages: list[tuple[_Supply, int]] = []
-        for supply in self._supplies:
-            if self._has_passed_model and supply.depth == 1:
+        self._views = self._find_views(least)
+        shortages: list[tuple[_BucketView, int]] = []
+        for view in self._views:
+            if self._has_passed_model and view.depth == 1:
                 continue
-            amount = amounts.get(supply.dimension, 0)
-            if amount > supply.bucket.burst and self._is_pace(supply):
-                amount = supply.bucket.burst  # A batch of requests leaves the rest as a debt.
+            amount = amounts.get(view.dimension, 0)
+            if amount > view.bucket.burst and self._is_pace(view):
+                amount = view.bucket.burst  # A batch of requests leaves the rest as a debt.
             # A bucket in debt does not stop a call that needs nothing from it.
-            if amount > max(0, supply.available):
-                shortages.append((supply, amount))
+            if amount > max(0, view.available):
+                shortages.append((view, amount))
         if not shortages:
             return self._grant(least, want, wait=wait)
-        reasons = [self._explain(supply, amount) for supply, amount in shortages]
+        reasons = [self._explain(view, amount) for view, amount in shortages]
         throttled = max(reasons, key=lambda reason: reason.retry_after_ms)
         # A call that cannot fit until allocations end would hold up the queue indefinitely.
-        if not wait or any(amount > supply.bucket.burst for supply, amount in shortages):
+        if not wait or any(amount > view.bucket.burst for view, amount in shortages):
             return Turn(self._tag, throttled=throttled)
         narrowest_short, _ = shortages[0]
         depth = narrowest_short.depth
@@ -197,8 +197,8 @@ class FairQueue:
         earmark = self._earmark(least, want, depth, lasts_ms)
         return Turn(self._tag, earmark=earmark, throttled=throttled)
 
-    def _is_pace(self, supply: _Supply) -> bool:
-        return is_pace(self._route.provider, self._limits[supply.depth - 1].scope, supply.bucket)
+    def _is_pace(self, view: _BucketView) -> bool:
+        return is_pace(self._route.provider, self._limits[view.depth - 1].scope, view.bucket)
 
     def _should_sleep(self, throttled: Throttled) -> bool:
         """Return True if the holder already sleeps, its wait is long, or it has no place to poll from."""
@@ -209,8 +209,8 @@ class FairQueue:
         """Grant `need`, and as much of `want` as the holder's share of each burst allows."""
         sharers = self._sharers
         caps = (
-            (supply.dimension, min(supply.available, self._portion(supply, supply.bucket.burst)))
-            for supply in self._supplies
+            (view.dimension, min(view.available, self._portion(view, view.bucket.burst)))
+            for view in self._views
         )
         granted = need if want == need else _fit(need, want, caps)
         service = _service_time(self._limits, granted)
@@ -226,9 +226,7 @@ class FairQueue:
         # A busy holder will be back. Without an earmark, faster pollers would take its share.
         wanted = dict(want)
         short_depths = (
-            supply.depth
-            for supply in self._supplies
-            if supply.available < wanted.get(supply.dimension, 0)
+            view.depth for view in self._views if view.available < wanted.get(view.dimension, 0)
         )
         # Earmark up to the first limit that has less than `want` available, or else on all of them.
         depth = next(short_depths, len(self._limits))
@@ -247,16 +245,16 @@ class FairQueue:
         if want == need:
             return need
         caps = []
-        for supply in self._supplies:
-            bucket = supply.bucket
+        for view in self._views:
+            bucket = view.bucket
             round_refill = min(bucket.rate * ROUND_MS // bucket.scale, bucket.burst)
-            caps.append((supply.dimension, self._portion(supply, round_refill)))
+            caps.append((view.dimension, self._portion(view, round_refill)))
         return _fit(need, want, caps)
 
-    def _portion(self, supply: _Supply, amount: int) -> int:
+    def _portion(self, view: _BucketView, amount: int) -> int:
         """Return the holder's share of an amount of one bucket."""
-        if position := self._positions.get(supply.depth):
-            return position.portion(amount, supply.bucket.dimension)
+        if position := self._positions.get(view.depth):
+            return position.portion(amount, view.bucket.dimension)
         return amount // self._teammates
 
     def _first_tag(self, is_own_type: Callable[[str], bool]) -> int:
@@ -285,14 +283,14 @@ class FairQueue:
                 return record
         return None
 
-    def _find_supplies(self, need: Vector) -> list[_Supply]:
+    def _find_views(self, need: Vector) -> list[_BucketView]:
         """List the buckets of all limits, narrowest first, with what is held or earmarked of each."""
         rank = self._route.rank
         # Without a tie-breaker, the holder goes behind all others with its tag.
         in_team = (
             (self._tag + 1, "") if self._tie_breaker is None else (self._tag, self._tie_breaker)
         )
-        supplies = []
+        views = []
         for depth, limit in enumerate(self._limits, 1):
             if position := self._positions.get(depth):
                 earmarked = position.earmarked_before(in_team, need)
@@ -312,24 +310,24 @@ class FairQueue:
                 taken += self._sleepers.earmarked_before(
                     place, limit.scope, dimension, self._holder
                 )
-                supplies.append(_Supply(depth, bucket, held, taken))
-        return supplies
+                views.append(_BucketView(depth, bucket, held, taken))
+        return views
 
-    def _explain(self, supply: _Supply, amount: int) -> Throttled:
+    def _explain(self, view: _BucketView, amount: int) -> Throttled:
         """Return why a bucket cannot supply `amount` now, and when to retry."""
-        bucket = supply.bucket
-        scope = self._limits[supply.depth - 1].scope
+        bucket = view.bucket
+        scope = self._limits[view.depth - 1].scope
         if bucket.dimension == throttle.SLOTS:  # No one knows when a call will end.
             return Throttled(throttle.CONCURRENCY, ROUND_MS, scope, bucket.dimension)
         if amount > bucket.burst:  # Allocations or fallback leases have shrunk the burst.
             return Throttled(throttle.RESERVED, throttle.POLL_MS, scope, bucket.dimension)
-        if bucket.tokens - supply.held >= amount:
+        if bucket.tokens - view.held >= amount:
             reason = throttle.QUEUED  # The tokens exist, but others have earmarked them.
         elif scope == throttle.UNRESERVED_SCOPE:
             reason = throttle.RESERVED  # What allocations leave over is used up.
         else:
             reason = throttle.RATE
-        wait_ms = min(bucket.wait_ms(supply.taken + amount), DURATION_MS_MAX)
+        wait_ms = min(bucket.wait_ms(view.taken + amount), DURATION_MS_MAX)
         return Throttled(reason, wait_ms, scope, bucket.dimension)
 
 

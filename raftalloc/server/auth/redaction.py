@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import allocator_pb2, pools_pb2, reservations_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import rejections
-from raftalloc.core.query.explain import PROMISED
-from raftalloc.core.query.explain_preemption import PREEMPTION
-from raftalloc.core.query.rivals import name_rivals
+from raftalloc.core.query.explanation.explain import PROMISED
+from raftalloc.core.query.explanation.preemption import PREEMPTION
+from raftalloc.core.query.explanation.rivals import name_rivals
 from raftalloc.errors import Rejected
 from raftalloc.server.status import error_details
 

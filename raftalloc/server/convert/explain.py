@@ -29,12 +29,13 @@ from raftalloc.core.model.rejections import (
     RESERVATION_EXHAUSTED,
 )
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
-from raftalloc.core.query import explain, views
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.query import views
+from raftalloc.core.query.explanation import explain
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.migration import explain_move
+from raftalloc.core.query.explanation.rivals import add_rivals, name_rivals
 from raftalloc.core.query.holders import fleet_shortage
 from raftalloc.core.query.own_reservations import find_drawable
-from raftalloc.core.query.rivals import add_rivals, name_rivals
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server.convert import responses
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.commands import Allocate, Migrate
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.query.node_comparison import Candidate
+    from raftalloc.core.query.explanation.node_comparison import Candidate
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.decisions import Decision
 

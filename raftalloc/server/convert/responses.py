@@ -28,8 +28,9 @@ from raftalloc.core.model.quotas.periods import format_unit_seconds
 from raftalloc.core.model.rejections.messages import describe_unready, suggest_return
 from raftalloc.core.model.rejections.record import UnreadyNode
 from raftalloc.core.model.scheduling.placement_spec import member_demands
-from raftalloc.core.query import explain_preemption, views
-from raftalloc.core.query.explain import AWAITED, NODE_NOT_READY, PROMISED, RESERVED
+from raftalloc.core.query import views
+from raftalloc.core.query.explanation import preemption
+from raftalloc.core.query.explanation.explain import AWAITED, NODE_NOT_READY, PROMISED, RESERVED
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.quota.checks import WORKFLOW_BUDGET
@@ -357,9 +358,9 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         index=index,
         alternative=record.alternative,
         levels=_share_levels(record.levels),
-        shortage_share_of=record.shortage_share.subject if record.shortage_share else "",
+        shortage_share_of=record.resource_share.subject if record.resource_share else "",
         shortage_levels=_share_levels(
-            record.shortage_share.levels if record.shortage_share else ()
+            record.resource_share.levels if record.resource_share else ()
         ),
         bursts=[
             allocator_pb2.Burst(quota=name, until_ms=until_ms) for name, until_ms in record.bursts
@@ -418,8 +419,8 @@ def _describe_blocker(record: records.Blocker) -> str:
         return f"reservation {subject} is not open"
     if record.code == rejections.RESERVATION_AT_RISK:
         return f"{subject} cannot serve the reservation at present"
-    if record.code == explain_preemption.PREEMPTION:
-        return explain_preemption.MESSAGES[record.rule].format(subject=record.subject)
+    if record.code == preemption.PREEMPTION:
+        return preemption.MESSAGES[record.rule].format(subject=record.subject)
     if record.code == rejections.SCHEDULING_PAUSED:
         return "scheduling is paused for recovery until an operator runs `raftalloc admin resume`"
     if record.code == rejections.NODE_THROTTLED:
@@ -492,9 +493,9 @@ def queue_row_to_proto(record: records.QueueRow) -> queue_pb2.ListQueueResponse.
         request=pending_to_proto(record.request),
         standing=record.priority_class,
         share_millionths=record.share_millionths,
-        shortage_share_of=record.shortage_share.subject if record.shortage_share else "",
-        shortage_share_millionths=record.shortage_share.levels[-1][1]
-        if record.shortage_share
+        shortage_share_of=record.resource_share.subject if record.resource_share else "",
+        shortage_share_millionths=record.resource_share.levels[-1][1]
+        if record.resource_share
         else 0,
         promised_start_ms=record.planned_start_ms,
         held_until_ms=record.held_until_ms,

@@ -19,10 +19,10 @@ from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED, RESERVATION_EXHAUSTED
 from raftalloc.core.model.resources.gpu_models import requested_kind
-from raftalloc.core.query.explain import NO_DEVICE, NO_PROVIDER
+from raftalloc.core.query.explanation.explain import NO_DEVICE, NO_PROVIDER
 from raftalloc.core.query.holders import (
     HOLDERS_MAX,
-    ScarceKind,
+    Shortage,
     all_holders_wait,
     find_shortage,
     fleet_shortage,
@@ -80,7 +80,7 @@ class HolderFinder:
     """Adds holders to replies. No decision depends on its cache."""
 
     def __init__(self) -> None:
-        self._results: OrderedDict[tuple[ScarceKind, Scope, str], _Result] = OrderedDict()
+        self._results: OrderedDict[tuple[Shortage, Scope, str], _Result] = OrderedDict()
         self._credit = CREDIT_MAX
         self._credited_ms = 0
 
@@ -118,7 +118,7 @@ class HolderFinder:
             self.add_to_reply(state, other.allocate, rows.envelopes[offset], outcome, call)
 
     def find(
-        self, state: State, shortage: ScarceKind, requester: str, call: Call
+        self, state: State, shortage: Shortage, requester: str, call: Call
     ) -> types_pb2.Holders:
         """Return the holders that the caller may view. Do not modify the result."""
         scope = _view_scope(call.authority)
@@ -161,7 +161,7 @@ def add_to_explanation(
     """
     requester = queued.agent_id
     for blocker in (each for each in explanation.blockers if each.kind or each.rule in COUNT_RULES):
-        shortage = ScarceKind(
+        shortage = Shortage(
             requested_kind(blocker.kind),
             quota=blocker.subject if blocker.code == QUOTA_EXCEEDED else "",
             agent_id=requester if blocker.rule in (AGENT, AGENT_ALLOCATIONS) else "",
@@ -179,7 +179,7 @@ def add_to_explanation(
                 return
 
 
-def _describe_deadlock(shortage: ScarceKind) -> str:
+def _describe_deadlock(shortage: Shortage) -> str:
     held = f"this {shortage.kind}" if shortage.kind else "one of these allocations"
     remedy = "request both parts at once"
     if shortage.quota:
@@ -204,7 +204,7 @@ def _reason(reply: AllocateResponse) -> types_pb2.Rejection | None:
 
 
 def scan_holders(
-    state: State, shortage: ScarceKind, requester: str, view: TenantView | None
+    state: State, shortage: Shortage, requester: str, view: TenantView | None
 ) -> types_pb2.Holders:
     message = types_pb2.Holders(kind=shortage.kind)
     get = state.allocations.get

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1.queue_pb2 import GetQueueResponse
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.query.holders import LargestAgentTypes, ScarceKind
+    from raftalloc.core.query.holders import LargestAgentTypes, Shortage
     from raftalloc.core.query.shortages import Usage
     from raftalloc.core.state.root import State
 
@@ -74,7 +74,7 @@ def waiting_slots(state: State, view: TenantView | None, shortage_id: str) -> se
     return {slot for each in found if _identify(each) == shortage_id for slot in found[each].slots}
 
 
-def _identify(shortage: ScarceKind) -> str:
+def _identify(shortage: Shortage) -> str:
     names = shortage.kind, shortage.quota, shortage.rule, *shortage.models
     return blake2b("\n".join(names).encode() + shortage.suppliers, digest_size=6).hexdigest()
 
@@ -82,7 +82,7 @@ def _identify(shortage: ScarceKind) -> str:
 def _to_proto(
     state: State,
     survey: Survey,
-    shortage: ScarceKind,
+    shortage: Shortage,
     view: TenantView | None,
     now_ms: int,
     agent: Agent | None = None,
@@ -134,7 +134,7 @@ def _to_proto(
     return line
 
 
-def _describe_subject(state: State, shortage: ScarceKind) -> str:
+def _describe_subject(state: State, shortage: Shortage) -> str:
     if shortage.quota:
         return _RULE_SUBJECTS.get(shortage.rule, "quota {}").format(shortage.quota)
     fleet = state.fleet
@@ -146,7 +146,7 @@ def _describe_subject(state: State, shortage: ScarceKind) -> str:
     return f"{len(rows):,} nodes" + (f" in pool {pool}" if pool and not others else "")
 
 
-def _describe_usage(state: State, shortage: ScarceKind, usage: Usage) -> str:
+def _describe_usage(state: State, shortage: Shortage, usage: Usage) -> str:
     used = _format_amount(shortage.kind, usage.used)
     text = f"{used} of {_describe_capacity(state, shortage, usage.capacity)} in use"
     if usage.reserved:
@@ -154,7 +154,7 @@ def _describe_usage(state: State, shortage: ScarceKind, usage: Usage) -> str:
     return text
 
 
-def _describe_capacity(state: State, shortage: ScarceKind, amount: int) -> str:
+def _describe_capacity(state: State, shortage: Shortage, amount: int) -> str:
     """Format an amount as `20 connections`, `8 A100 GPUs` or `100 GB of disk.ssd`."""
     if not shortage.kind:
         return count_of(amount, "allocation")
@@ -167,7 +167,7 @@ def _describe_capacity(state: State, shortage: ScarceKind, amount: int) -> str:
     )
 
 
-def _describe_holders(shortage: ScarceKind, largest: LargestAgentTypes) -> str:
+def _describe_holders(shortage: Shortage, largest: LargestAgentTypes) -> str:
     """Name the largest holder, or all that tie. A quota's own agent type goes without saying."""
     if not largest.names or (shortage.quota and largest.names == (shortage.quota,)):
         return ""

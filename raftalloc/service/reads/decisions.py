@@ -35,11 +35,11 @@ from raftalloc.core.model.rejections import POOL_DEDICATED
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.query import views
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain_queued
-from raftalloc.core.query.explain_migration import explain_move
-from raftalloc.core.query.node_comparison import Candidate, compare_nodes
-from raftalloc.core.query.rivals import add_rivals
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain_queued
+from raftalloc.core.query.explanation.migration import explain_move
+from raftalloc.core.query.explanation.node_comparison import Candidate, compare_nodes
+from raftalloc.core.query.explanation.rivals import add_rivals
 from raftalloc.core.quota import durations
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,

@@ -20,7 +20,7 @@ from raftalloc.core.model.events import Ended, Granted, Preempting, Spared
 from raftalloc.core.model.fleet.pools import DRAIN, MoveNodes
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.scheduling.waits import CapacityAwaited
-from raftalloc.core.query.explain import AWAITED, explain
+from raftalloc.core.query.explanation.explain import AWAITED, explain
 from tests.core.pools.harness import PoolHarness, elastic, pool, waiting
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import HOUR, MINUTE, SECOND, Harness

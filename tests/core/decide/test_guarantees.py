@@ -26,7 +26,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import reservations as reservation_views
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from raftalloc.core.scheduler.reservations.booking.plans_ahead import LATE_START_MS
 from tests.core.support.commands import (
     allocate,

@@ -9,7 +9,7 @@ from raftalloc.core.model.fleet.node_layers import CLUSTER_ATTRIBUTE
 from raftalloc.core.model.records import GRANTED, MUST_WAIT
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.restrictions import restrictions
 from raftalloc.core.scheduler.order.listing import ordered_request_ids
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve

@@ -21,8 +21,8 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, FITS_NOW
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
-from raftalloc.core.query.explain import explain
-from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.query.explanation.explain import explain
+from raftalloc.core.query.explanation.migration import explain_move
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.service.leader.heartbeats import HeartbeatTracker

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Queued
 from tests.core.oracle.quota_spec import forest_of
-from tests.core.oracle.shortages import is_related
+from tests.core.oracle.ranking_resources import is_related
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World

@@ -10,7 +10,7 @@ from typing import Any
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
-from tests.core.oracle import fair_share, shortages
+from tests.core.oracle import fair_share, ranking_resources
 from tests.core.oracle.fair_tree import WORST, Ranking
 from tests.core.oracle.usage_history import UsageHistory
 
@@ -82,29 +82,31 @@ class QueueOrder:
     def ranking_path(self, agent_type: str) -> list[str]:
         return [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
 
-    def shares_of(self, shortage: shortages.Supply, agent_type: str) -> tuple[Fraction, ...]:
-        """Return the share of a shortage at each level. A limit ranks only the quotas below it."""
+    def shares_of(
+        self, resource: ranking_resources.Supply, agent_type: str
+    ) -> tuple[Fraction, ...]:
+        """Return the share of a ranking resource at each level. A limit ranks only the quotas below it."""
         if agent_type not in self.quotas:
             return (Fraction(0),) * DEPTH
         path = self.ranking_path(agent_type)
         levels = [
             self.dominant_share(self.counted(name, self.holdings(name)), self.weight(name))
-            if name in self.path(shortage.quota)
-            else self.share_of(shortage, name, direct=False)
+            if name in self.path(resource.quota)
+            else self.share_of(resource, name, direct=False)
             for name in reversed(path)
         ]
         if self.members(agent_type):
-            levels.append(self.share_of(shortage, agent_type, direct=True))
+            levels.append(self.share_of(resource, agent_type, direct=True))
         return (*levels, *[Fraction(0)] * (DEPTH - len(levels)))
 
-    def share_of(self, shortage: shortages.Supply, quota: str, *, direct: bool) -> Fraction:
-        amount = shortages.held(self, shortage, quota, direct=direct)
-        if shortage.kind and not direct:
-            amount = min(amount, fair_share.borrowed(self, quota, shortage.kind))
+    def share_of(self, resource: ranking_resources.Supply, quota: str, *, direct: bool) -> Fraction:
+        amount = ranking_resources.held(self, resource, quota, direct=direct)
+        if resource.kind and not direct:
+            amount = min(amount, fair_share.borrowed(self, quota, resource.kind))
         if amount <= 0:
             return Fraction(0)
         weight = 1 if direct else self.weight(quota)
-        part = Fraction(amount, shortages.total(self, shortage) or amount)
+        part = Fraction(amount, ranking_resources.total(self, resource) or amount)
         return part / weight if weight else ABOVE_ALL
 
     def counted(
@@ -256,10 +258,17 @@ class QueueOrder:
         by_share: tuple[Fraction, ...] = (Fraction(0),) * DEPTH
         if shared and standing < 5:
             by_share = self.shares(pending.queued.agent_type, pending.queued.demand)
-            awaited = [] if self.queue.past_weight else shortages.shortages_of(self, pending.queued)
+            awaited = (
+                []
+                if self.queue.past_weight
+                else ranking_resources.resources_of(self, pending.queued)
+            )
             paths = (self.shares_of(each, pending.queued.agent_type) for each in awaited)
             by_share = max(paths, default=by_share)
-            turns = (shortages.team_turn(self, each, pending.queued.agent_type) for each in awaited)
+            turns = (
+                ranking_resources.team_turn(self, each, pending.queued.agent_type)
+                for each in awaited
+            )
             by_share += max(turns, default=(0,))
         if (
             self.queue.order in (commands.FAIR_TREE, commands.PRIORITY_WITH_FAIR_TREE)

@@ -33,7 +33,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     TypicalDemand,
 )
 from raftalloc.core.model.scheduling.waits import CapacityAwaited, CapacityWaitEnded
-from tests.core.oracle import fair_share, shortages
+from tests.core.oracle import fair_share, ranking_resources
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.node_load import NodeLoad, Report
 from tests.core.oracle.policies import best_provider, costs, options
@@ -476,7 +476,7 @@ class World(Limits, QueueOrder, NodeLoad):
     def apply(self, event: Event) -> None:
         waited = fair_share.waiting_agents(self)
         if isinstance(event, Granted) and event.request_id in self.waiting:
-            self.team_services.append((shortages.teams_of(self, event.agent_type), event))
+            self.team_services.append((ranking_resources.teams_of(self, event.agent_type), event))
         self.past.apply(event, self._apply)
         if not self.waiting:
             self.team_services.clear()

@@ -15,8 +15,8 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Alternative,
     PlacementSpec,
 )
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.support.commands import allocate, code_of, node, provider, reserve, vector
 from tests.core.support.harness import Harness
 

@@ -22,7 +22,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Spread,
     Toleration,
 )
-from raftalloc.core.query.explain import explain, explain_pending
+from raftalloc.core.query.explanation.explain import explain, explain_pending
 from tests.core.oracle.placement_spec import PlacementOracle
 from tests.core.support.replicas import AllReplicas
 from tests.core.support.walk import ONE_IN_EIGHT, ONE_IN_FOUR, ONE_IN_TWO, Walk

@@ -21,8 +21,8 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Spread,
     Toleration,
 )
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain
 from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.commands import allocate, node, not_none, provider, quota
 from tests.core.support.harness import Harness

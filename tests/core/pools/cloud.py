@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftalloc.core.model.fleet.pools import REMOVING, AbandonOrder, ConfirmRemoval
 from raftalloc.core.query import pools as pool_views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.pools.harness import PoolHarness, elastic, machine
 from tests.core.support.harness import DAY, MINUTE
 

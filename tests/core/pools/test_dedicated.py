@@ -7,7 +7,7 @@ from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
-from raftalloc.core.query.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from tests.core.pools.harness import PoolHarness, member, on, pool, waiting
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import HOUR, MINUTE

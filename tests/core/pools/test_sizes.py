@@ -9,7 +9,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Alternative,
     Spread,
 )
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.pools.harness import PoolHarness, elastic, member, on, waiting
 from tests.core.support.commands import allocate, node, provider, quota, quota_with
 

@@ -9,7 +9,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Affinity,
     PlacementSpec,
 )
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.server.convert.responses import blocker_to_proto
 from tests.core.preemption.harness import GRACE, PreemptionHarness, low, quotas, team, urgent
 from tests.core.support.commands import node, provider, quota, reserve

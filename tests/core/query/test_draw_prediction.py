@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core.model.records import DRAW, FITS_NOW, GRANTED
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from raftalloc.server.convert.explain import for_request
 from tests.core.support.commands import allocate, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness

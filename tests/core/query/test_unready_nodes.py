@@ -20,7 +20,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.fleet.node_layers import CORDON_ATTRIBUTE
 from raftalloc.core.model.rules import RULES
 from raftalloc.core.model.scheduling import placement_spec
-from raftalloc.core.query.explain import NODE_NOT_READY, explain
+from raftalloc.core.query.explanation.explain import NODE_NOT_READY, explain
 from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.harness import Harness
 from tests.marks import campaign

@@ -20,7 +20,7 @@ from raftalloc.core.model.quotas.adjustments import (
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import Quota
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.quota import adjustment
 from raftalloc.server.convert import quotas
 from tests.core.support.adjustment_walk import adjust

@@ -6,7 +6,7 @@ from raftalloc.core.model.commands import ApplyQuotas, Renew
 from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, NEVER_FITS, QUEUED
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.support.commands import allocate, code_of, node, reserve
 from tests.core.support.harness import Harness
 

@@ -13,8 +13,8 @@ from raftalloc.core.model.records import DONE, GRANTED, QUEUED, RAISE_QUOTA
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, code_of, node, quota_with, reserve
 from tests.core.support.harness import Harness
 

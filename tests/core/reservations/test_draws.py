@@ -14,7 +14,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.events import Granted, Preempting, Promised, ReservationAtRisk, Withdrawn
 from raftalloc.core.model.records import DONE, GRANTED, MUST_WAIT, QUEUED
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import DAY, HOUR, Harness
 

@@ -35,7 +35,8 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from raftalloc.core.model.rejections import NO_CAPACITY, UNKNOWN_NODE, WINDOW_PAST
-from raftalloc.core.query import explain, reservations, views
+from raftalloc.core.query import reservations, views
+from raftalloc.core.query.explanation import explain
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 

@@ -22,7 +22,7 @@ from raftalloc.core.model.rules import RULES_4, RULES_5
 from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_SPREAD, PlacementSpec
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.views import allocation
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness

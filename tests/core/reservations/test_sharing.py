@@ -21,7 +21,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     Alternative,
     PlacementSpec,
 )
-from raftalloc.core.query.explain import explain, explain_pending
+from raftalloc.core.query.explanation.explain import explain, explain_pending
 from tests.core.support.commands import (
     allocate,
     code_of,

@@ -17,8 +17,8 @@ from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.events import Granted, Preempting, Promised
 from raftalloc.core.model.records import FITS_NOW, Blocker, BlockerSets, Change
 from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec
-from raftalloc.core.query import explain
-from raftalloc.core.query.blockers import find_blocker_sets
+from raftalloc.core.query.explanation import explain
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import meets_plans, verify
 from tests.core.support.commands import allocate, node, provider, quota, vector

@@ -11,7 +11,7 @@ from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.rules import RULES_8
 from raftalloc.core.scheduler import admission
 from raftalloc.core.scheduler.backfill import lane_scan, shapes
-from raftalloc.core.scheduler.order.shortages.index import ShortageIndex
+from raftalloc.core.scheduler.order.ranking_resources.index import RankingResourceIndex
 from tests.core.support.commands import allocate, node, provider, quota
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
@@ -26,7 +26,7 @@ QUEUE_WORK = (
     (admission._AdmissionPass, "run"),
     (lane_scan.LaneScan, "_searchable_slots"),
     (shapes.QueueShapes, "__init__"),
-    (ShortageIndex, "refresh"),
+    (RankingResourceIndex, "refresh"),
     (contested, "refresh"),
 )
 

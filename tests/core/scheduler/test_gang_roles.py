@@ -13,8 +13,8 @@ from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.backlog import sum_backlog
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain, explain_pending
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.requests import parse_allocate
 from tests.core.preemption.harness import PreemptionHarness, low, urgent

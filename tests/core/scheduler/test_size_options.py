@@ -18,7 +18,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
     GangRole,
     PlacementSpec,
 )
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.preemption.harness import PreemptionHarness, low, urgent
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import HOUR, Harness

@@ -6,8 +6,8 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2
 from raftalloc.core.model.commands import HIGH, Cordon
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import shortages as survey
-from raftalloc.core.query.explain import explain_pending
-from raftalloc.core.query.explain_overtaking import OVERTAKEN
+from raftalloc.core.query.explanation.explain import explain_pending
+from raftalloc.core.query.explanation.overtaking import OVERTAKEN
 from raftalloc.server.servicers import shortages
 from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node, provider, reserve

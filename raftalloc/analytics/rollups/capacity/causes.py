@@ -1,7 +1,7 @@
 """Find the reason that the fleet cannot place a request now.
 
-Causes are blockers, with more types than the scheduler records. A GPU shortage has the requested
-models as its scope, and that of a cluster-wide kind has the providers that the request may use.
+Causes are blockers, with more types than the scheduler records. A lack of GPUs has the requested
+models as its scope, and a lack of a cluster-wide kind has the providers that the request may use.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FRAGMENTED_SHARE: Final = 0.25
 """A full fleet has scraps on every node. Less free capacity than this is not fragmentation."""
 
 
-class Shortage(NamedTuple):
+class FleetCause(NamedTuple):
     """A cause in the fleet, and the segment that would have to grow."""
 
     cause: Blocker
@@ -57,7 +57,7 @@ def name_cause(cause_type: str, kind: str, need: Need) -> Blocker:
 def with_providers(
     inventory: Inventory, cause: Blocker, need: Need, path: Sequence[str]
 ) -> Blocker:
-    """Name the providers in the cause, if it is a shortage of a cluster-wide kind."""
+    """Name the providers in the cause, if it is a lack of a cluster-wide kind."""
     is_requested = cause.type in FLEET_CAUSES and need.amount(cause.kind)
     if not is_requested or inventory.scope(cause.kind) == NODE:
         return cause
@@ -76,10 +76,10 @@ def without_providers(cause: Blocker) -> Blocker:
     return cause._replace(name=pool) if providers_of(cause) else cause
 
 
-def find_shortage(
+def find_fleet_cause(
     inventory: Inventory, need: Need, path: Sequence[str], backlog: Mapping[Series, int]
-) -> Shortage | None:
-    """Return the shortage that blocks a request, or None if it fits or no node ever suits it."""
+) -> FleetCause | None:
+    """Return the cause in the fleet that blocks a request, or None if it fits or no node ever suits it."""
     node_kinds = [kind for kind, _ in need.demand if inventory.scope(kind) == NODE]
     provider_kinds = [kind for kind, _ in need.demand if inventory.scope(kind) != NODE]
     is_open = inventory.open_to(path)
@@ -93,13 +93,13 @@ def find_shortage(
         waiting = backlog.get(series_of(segment, kind)[-1], 0)
         cause_type = _classify(inventory, nodes, need.members, {kind: waiting})
         if part in provider_kinds and segment.pool != need.pool:
-            return Shortage(Blocker(cause_type, kind), segment)
+            return FleetCause(Blocker(cause_type, kind), segment)
         if cause_type == blockers.RESOURCE and not (need.pool or is_open.all()):
             closed = Candidates(inventory, need, part, ~is_open & inventory.fleet.is_ready)
             if len(rows := closed.rows[closed.members(closed.free) > 0]):
                 pool = inventory.fleet.pool(rows[0])
-                return Shortage(Blocker(blockers.DEDICATED_POOL, kind, pool), segment)
-        return Shortage(name_cause(cause_type, kind, need), segment)
+                return FleetCause(Blocker(blockers.DEDICATED_POOL, kind, pool), segment)
+        return FleetCause(name_cause(cause_type, kind, need), segment)
     return None
 
 

@@ -77,7 +77,7 @@ class Need:
 def rejected_requests(
     block: entries.Block, rejections: Sequence[Refused]
 ) -> Iterator[tuple[Refused, Allocate]]:
-    """Pair a block's rejections for a shortage with their commands, since events lack the demand."""
+    """Pair a block's rejections that have a cause with their commands, since events lack the demand."""
     if not (block.entry and any(map(refused_blocker, rejections))):
         return
     envelopes = entries.decode_entry(block.entry).envelopes

@@ -10,10 +10,10 @@ import numpy as np
 
 from raftalloc.analytics.rollups import measures
 from raftalloc.analytics.rollups.batch import BatchDecoder
+from raftalloc.analytics.rollups.capacity.blocked_requests import BlockedRequests
 from raftalloc.analytics.rollups.capacity.inventory import Inventory, InventoryEvent, Series
 from raftalloc.analytics.rollups.capacity.limits import LimitEvent, QuotaLimits
 from raftalloc.analytics.rollups.capacity.peaks import ALLOCATED, DEMAND, Maxima, Peaks, find_peaks
-from raftalloc.analytics.rollups.capacity.shortages import Shortages
 from raftalloc.analytics.rollups.capacity.upcoming import Upcoming
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import (
@@ -77,7 +77,7 @@ class CapacityTracker:
         self._reservations = reservations
         self.inventory, self.limits = Inventory(), QuotaLimits()
         self.upcoming = Upcoming(self.inventory, reservations)
-        self.shortages = Shortages(self.inventory, self.limits, labels)
+        self.blocked_requests = BlockedRequests(self.inventory, self.limits, labels)
         self.allocated, self.demand = Peaks(ALLOCATED), Peaks(DEMAND)
         self.sizes, self.traits = Maxima(), Maxima()
         self.since_ms: int | None = None
@@ -86,7 +86,7 @@ class CapacityTracker:
 
     def start(self, since_ms: int, events: Iterable[Event] = ()) -> None:
         self.since_ms = since_ms
-        self.shortages.epoch = self.allocated.epoch = self.demand.epoch = str(since_ms)
+        self.blocked_requests.epoch = self.allocated.epoch = self.demand.epoch = str(since_ms)
         for event in events:
             self.apply(since_ms, event, Facts(Names()))
 
@@ -95,16 +95,16 @@ class CapacityTracker:
         if self.since_ms is None:
             return
         if isinstance(event, Queued):
-            self.shortages.queue(at_ms, event)
-            pending = self.shortages.requests
+            self.blocked_requests.queue(at_ms, event)
+            pending = self.blocked_requests.requests
             if event.duration_ms and len(pending) > 1 and (group := pending.get(event.request_id)):
                 self.traits.add((group.form.path, BACKFILLED), at_ms, 1)
         elif isinstance(event, Withdrawn) and event.reason == DEADLINE:
-            self.shortages.time_out(at_ms, event.request_id, event.count, facts)
+            self.blocked_requests.time_out(at_ms, event.request_id, event.count, facts)
         elif isinstance(event, InventoryEvent):
             self.inventory.apply(at_ms, event)
         elif isinstance(event, LimitEvent) and (name := self.limits.apply(event)):
-            self.shortages.changed_ms[name] = at_ms
+            self.blocked_requests.changed_ms[name] = at_ms
         elif isinstance(event, Resized | ReservationMade):
             rows = self._rows(event.suppliers)
             self._mark(at_ms, rows, PARTICULAR)
@@ -148,7 +148,7 @@ class CapacityTracker:
 
     def take_review(self, at_ms: int) -> bool:
         """Return whether blocked requests are due for a review, and if so spend a token."""
-        is_blocked = self.shortages.groups or self.shortages.rejections
+        is_blocked = self.blocked_requests.groups or self.blocked_requests.rejections
         if not (self.is_stale and is_blocked) or at_ms < self._next_review_ms:
             return False
         full_ms = at_ms - REVIEW_BURST * REVIEW_INTERVAL_MS
@@ -162,14 +162,14 @@ class CapacityTracker:
             return
         inventory = self.inventory
         inventory.drop_removed()
-        rejected = self.shortages.review(at_ms, self.upcoming.at(at_ms), facts)
-        demand = self._held() + self.shortages.backlog
+        rejected = self.blocked_requests.review(at_ms, self.upcoming.at(at_ms), facts)
+        demand = self._held() + self.blocked_requests.backlog
         self.allocated.set_levels(at_ms, inventory.totals(inventory.allocated), facts)
         self.demand.set_levels(at_ms, dict(demand), facts)
         self.demand.observe(at_ms, demand + rejected, facts)
 
     def begin_hour(self, at_ms: int, facts: Facts) -> None:
-        self.shortages.begin_hour()
+        self.blocked_requests.begin_hour()
         self.upcoming.forget_ended()
         for peaks in (self.allocated, self.demand):
             peaks.begin_hour(at_ms, facts)
@@ -188,7 +188,7 @@ class CapacityTracker:
         """Take back (-1) or restore (+1) all levels. The next review restores those of the peaks."""
         self._is_suspended = sign < 0
         self.is_stale = True
-        self.shortages.post_levels(at_ms, sign, facts)
+        self.blocked_requests.post_levels(at_ms, sign, facts)
         for peaks in (self.allocated, self.demand):
             peaks.set_levels(at_ms, {}, facts)
 
@@ -259,8 +259,13 @@ class CapacityTracker:
             part.load(saved[name])
 
     def _parts(self) -> dict[str, Any]:
-        names = ("inventory", "shortages", "allocated", "demand")
-        return {name: getattr(self, name) for name in names}
+        """Return the parts by their keys in a checkpoint, which are stored."""
+        return {
+            "inventory": self.inventory,
+            "shortages": self.blocked_requests,
+            "allocated": self.allocated,
+            "demand": self.demand,
+        }
 
 
 def _find_traits(saved_request: str) -> tuple[bool, ...]:

@@ -100,7 +100,7 @@ class Queued:
         requeue: Whether preempted members are queued again.
         again_of: Preempted allocation that this request resubmits, or 0.
         behind: Preempting request that this request must not overtake, or 0.
-        blocker: The shortage that made it wait, as `TYPE:KIND:NAME`; empty if none was recorded.
+        blocker: The cause of its wait, as `TYPE:KIND:NAME`; empty if none was recorded.
         renews_wait: Whether the request is withdrawn unless renewed within each `lease_ttl_ms`.
         tenant: The quota within which its agent, workflow and labels resolve; empty for the cluster.
         needs_fleet: Whether it has kinds that the reservation which it names lacks.
@@ -294,7 +294,7 @@ class Refused:
         numbers: Named values, such as the amount requested and the limit.
         agent_id: The command's agent, if any.
         workflow_id: The command's workflow, if any.
-        blocker: The shortage behind a rejected request, as `TYPE:KIND:NAME`; otherwise empty.
+        blocker: The cause, if the request lacked a resource or quota, as `TYPE:KIND:NAME`; otherwise empty.
         agent_type: The agent type of a request that has a blocker.
     """
 

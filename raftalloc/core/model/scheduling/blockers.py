@@ -1,4 +1,4 @@
-"""Name the shortage that made a request wait or fail.
+"""Name the cause that made a request wait or fail.
 
 Events store a blocker as one string, `TYPE:KIND:NAME`, so that it can be a dimension of the rollups.
 The format and the type names are permanent.
@@ -76,7 +76,7 @@ def hide_foreign_pool(blocker: str) -> str:
 
 
 def classify_rejection(rejection: rejections.Rejection | Refused) -> Blocker | None:
-    """Return the shortage that a rejection names, or None if it has another cause."""
+    """Return the cause that a rejection names, or None if the request lacked nothing."""
     code = rejection.code
     field = rejection.field
     subject = rejection.subject

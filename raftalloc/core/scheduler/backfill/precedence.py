@@ -19,7 +19,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.scheduling.grades import has_higher_grade
 from raftalloc.core.scheduler.order.classes import may_hold
-from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.quotas.shares import is_less
 from raftalloc.core.state.root import State
@@ -109,11 +109,13 @@ def _has_lower_share(state: State, preemptor: Queued, victim: Queued) -> bool:
     split = common_prefix_length(overlay.path(preemptor_row), overlay.path(victim_row))
     preemptor_side = overlay.path(preemptor_row)[split]
     victim_side = overlay.path(victim_row)[split]
-    # Fair reclaim does not undo the order of two requests that wait for the same shortage.
-    awaited = shortages.awaited_by(state, victim.request_id)
-    for shortage in filter(awaited.__contains__, shortages.awaited_by(state, preemptor.request_id)):
-        own_share = overlay.share_of(shortage, preemptor_side)
-        if not is_less(own_share, overlay.share_of(shortage, victim_side)):
+    # Fair reclaim does not undo the order of two requests that wait for the same ranking resource.
+    awaited = resource_index.awaited_by(state, victim.request_id)
+    for resource in filter(
+        awaited.__contains__, resource_index.awaited_by(state, preemptor.request_id)
+    ):
+        own_share = overlay.share_of(resource, preemptor_side)
+        if not is_less(own_share, overlay.share_of(resource, victim_side)):
             return False
     victim_share_before = overlay.share(victim_side)
     for row, queued in ((preemptor_row, preemptor), (victim_row, victim)):

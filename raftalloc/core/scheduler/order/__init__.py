@@ -1,7 +1,7 @@
 """Queue order: which pending request goes first.
 
 `state.queue.order` states the order. Three modules apply it, with the help of `classes`, `requesters`,
-`shortages`, `victims` and `rows`:
+`ranking_resources`, `victims` and `rows`:
 
     ranking   to queue buckets, for admission and backfill
     pairs     to two requests

@@ -1,6 +1,6 @@
 """Rank queue buckets by fair share.
 
-Shares belong to *requesters*: an agent type, with the request's shortages or else its dominant kind.
+Shares belong to *requesters*: an agent type, with the request's ranking resources or else its dominant kind.
 Many buckets have the same requester, so each distinct requester is ranked once.
 """
 
@@ -14,7 +14,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf, team_turns
 from raftalloc.core.model.events import Queued
-from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.core.state.root import State
 
 
@@ -27,8 +27,8 @@ def requester_key(state: State, queued: Queued) -> drf.Requester:
 
 def ranking_key(state: State, queued: Queued, new: Queued | None = None) -> drf.Requester:
     """Return the key by which a request ranks, beside a new one. That may be the request itself."""
-    if shortages.may_exist(state, new):
-        index = shortages.current(state)
+    if resource_index.may_exist(state, new):
+        index = resource_index.current(state)
         if pending := state.queue.requests.get(queued.request_id):
             awaited = index.of_slot(pending.slot, index.joined_by(state, new) if new else ())
         else:
@@ -70,7 +70,7 @@ def lowest_share_ranks(state: State, slots: Column) -> Column | None:
 
 
 def _may_have_turns(state: State) -> bool:
-    index = shortages.cached(state)
+    index = resource_index.cached(state)
     return bool(index and index.contest.counted)
 
 
@@ -97,7 +97,7 @@ def _find_bases(state: State, slots: Column) -> tuple[list[drf.Basis], Column | 
     if drf.rank_depends_on_kind(state):
         bases = [*range(len(state.kinds))]
         numbers = _dominant_kinds(state, slots)
-    if shortages.may_exist(state) and (index := shortages.current(state)).contest.counted:
+    if resource_index.may_exist(state) and (index := resource_index.current(state)).contest.counted:
         options = index.option_numbers(slots)
         numbers = np.where(options, options + len(bases), numbers)
         bases += index.options

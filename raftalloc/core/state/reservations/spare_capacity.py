@@ -24,7 +24,7 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 
 
-class Profile(NamedTuple):
+class CapacityProfile(NamedTuple):
     """A row's free capacity at ascending times.
 
     `free` has the shape (times, kinds), and `device_free`, which is per GPU, has (times, devices).
@@ -111,13 +111,15 @@ class SpareCapacity:
             if not self._in_use:  # Only gaps remain, so start again from the front.
                 self.size = 0
 
-    def get(self, row: int) -> Profile:
+    def get(self, row: int) -> CapacityProfile:
         """Return views of a row's points, valid until the next `fill`."""
         arrays = self.arrays
         points = self._points(row)
-        return Profile(arrays.times[points], arrays.free.T[points], arrays.device_free[points])
+        return CapacityProfile(
+            arrays.times[points], arrays.free.T[points], arrays.device_free[points]
+        )
 
-    def fill(self, row: int, profile: Profile) -> None:
+    def fill(self, row: int, profile: CapacityProfile) -> None:
         """Store a missing row, in amortized time proportional to its points."""
         count = len(profile.times)
         if self.size + count > len(self.arrays.times):

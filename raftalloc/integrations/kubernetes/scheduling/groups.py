@@ -45,7 +45,7 @@ from raftalloc.integrations.kubernetes.scheduling.supervisor import (
     UNSCHEDULABLE_SECONDS,
 )
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
-from raftalloc.integrations.kubernetes.workloads.quota_room import Need, QuotaRoom
+from raftalloc.integrations.kubernetes.workloads.quota_room import QuotaNeed, QuotaRoom
 from raftalloc.integrations.kubernetes.workloads.sampling import Sampler
 from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 
@@ -104,8 +104,8 @@ class _Group:
     waiting: list[Pod]
     previous_since: dict[Hashable, float]
     since: dict[Hashable, float] = field(default_factory=dict)
-    claim: Need | None = None
-    unmet_need: Need | None = None
+    claim: QuotaNeed | None = None
+    unmet_need: QuotaNeed | None = None
 
 
 class GroupScheduler:
@@ -395,7 +395,7 @@ class GroupScheduler:
         await self._requester.resubmit(agent)
         return True
 
-    async def _is_held_back(self, group: _Group, demand: Demand, need: Need) -> bool:
+    async def _is_held_back(self, group: _Group, demand: Demand, need: QuotaNeed) -> bool:
         """Return whether a group could preempt, but lacks room for its pods or did before a restart."""
         agent = group.agent
         if not group.spare:
@@ -493,7 +493,7 @@ class GroupScheduler:
             group.unmet_need = need
         return group.unmet_need is not None
 
-    def _measure(self, group: _Group, pods: Sequence[Pod]) -> Need:
+    def _measure(self, group: _Group, pods: Sequence[Pod]) -> QuotaNeed:
         """Return the ResourceQuota usage of those among `pods` that do not exist yet."""
         counts = Counter(pod.uid for pod in pods)  # Only expected pods have a Job's UID.
         admit = self._jobs.admission.apply
@@ -501,7 +501,7 @@ class GroupScheduler:
             (measure_quota_usage(admit(job.template)["spec"]), counts[job.pod.uid])
             for job in group.jobs
         ]
-        return Need(pods[0].namespace, usage)
+        return QuotaNeed(pods[0].namespace, usage)
 
     async def _suspend(self, group: _Group, *, is_queued: bool = False) -> None:
         """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota.

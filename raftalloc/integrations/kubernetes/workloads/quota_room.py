@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.admission import QuotaUsage, ResourceQuota
 
 
-class Need(NamedTuple):
+class QuotaNeed(NamedTuple):
     """The pods that a group has yet to create in a namespace: each Job's pod, and their number."""
 
     namespace: str
@@ -44,11 +44,11 @@ class QuotaRoom:
     def __init__(self, quotas: NamespaceIndex[ResourceQuota], wake: Callable[[str], None]) -> None:
         self._quotas = quotas
         self._wake = wake
-        self._claims: dict[str, Need] = {}
-        self._waiting: dict[str, Need] = {}
+        self._claims: dict[str, QuotaNeed] = {}
+        self._waiting: dict[str, QuotaNeed] = {}
         quotas.cache.subscribe(lambda key, _old, _new: self._wake_fitting(key.partition("/")[0]))
 
-    def find_shortage(self, agent: str, need: Need, *, ignored: str = "") -> str:
+    def find_shortage(self, agent: str, need: QuotaNeed, *, ignored: str = "") -> str:
         """Describe the first ResourceQuota without room, as the API server does, or return ""."""
         others = [claim for owner, claim in self._claims.items() if owner != agent]
         for quota in self._quotas.of(need.namespace):
@@ -69,7 +69,7 @@ class QuotaRoom:
                 )
         return ""
 
-    def exceeds_limit(self, need: Need) -> bool:
+    def exceeds_limit(self, need: QuotaNeed) -> bool:
         """Return whether a ResourceQuota would refuse the pods even in an empty namespace."""
         return any(
             amount > quota.hard.get(key, amount)
@@ -80,7 +80,7 @@ class QuotaRoom:
     def is_waiting(self, agent: str) -> bool:
         return agent in self._waiting
 
-    def update(self, agent: str, *, claim: Need | None, wait: Need | None) -> None:
+    def update(self, agent: str, *, claim: QuotaNeed | None, wait: QuotaNeed | None) -> None:
         """Replace a group's claim and the need that it waits with. None drops either."""
         previous = self._claims.pop(agent, None)
         self._waiting.pop(agent, None)

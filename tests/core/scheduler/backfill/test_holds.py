@@ -17,7 +17,7 @@ from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import describe
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from raftalloc.core.scheduler import starting
 from raftalloc.core.scheduler.backfill import heads
 from raftalloc.core.scheduler.order import cursors, overdue

@@ -6,7 +6,7 @@ from raftalloc.core.model.commands import CRITICAL, FIFO, HIGH, LOW, SetQueue
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.support.commands import allocate, node, quota
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model.commands import HIGH, LOW, MEDIUM, Origin
 from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.records import FITS_NOW, GRANTED, MUST_WAIT, REJECTED
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tests.marks import campaign

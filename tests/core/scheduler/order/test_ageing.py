@@ -8,7 +8,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, Cordon, SetQueue, SwitchRules
 from raftalloc.core.model.events import Aged, Granted
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, node, quota
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tools.bench.scheduling import backlog

@@ -1,10 +1,10 @@
-"""Decide which tight supplies are shortages, and by which of them a request ranks.
+"""Decide which tight supplies are ranking resources, and by which of them a request ranks.
 
-Supplies of one kind that overlap are one shortage. Otherwise a team would lose by accepting fewer
+Supplies of one kind that overlap are one ranking resource. Otherwise a team would lose by accepting fewer
 suppliers than its rivals. But teams that accept exactly the same part of it count only their holdings in that
 part. Otherwise one request for any GPU would make their T4s count in their contest for H100s.
 
-A shortage counts only if several agent types need it. Otherwise a team would gain by also requesting
+A ranking resource counts only if several agent types need it. Otherwise a team would gain by also requesting
 something that it alone uses.
 """
 
@@ -16,22 +16,22 @@ from itertools import islice
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.fairshare.shortages import Shortage, Shortages
+from raftalloc.core.fairshare.ranking_resources import RankingResource, RankingResources
 from raftalloc.core.fairshare.units import Units
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU_COLUMN
-from raftalloc.core.scheduler.order.shortages.profiles import Profile
-from raftalloc.core.scheduler.order.shortages.supplies import Capacity, Headroom, Supply
+from raftalloc.core.scheduler.order.ranking_resources.profiles import DemandProfile
+from raftalloc.core.scheduler.order.ranking_resources.supplies import Capacity, Headroom, Supply
 from raftalloc.core.state.root import State
 
-KnownShortages = dict[Hashable, Shortage]
-"""Shortages are reused, so that they keep their tallies and cached shares."""
+KnownResources = dict[Hashable, RankingResource]
+"""Ranking resources are reused, so that they keep their tallies and cached shares."""
 
 
 class Contest:
-    """The shortages of one queue.
+    """The ranking resources of one queue.
 
     Attributes:
-        sole_teams: The shortages that do not count, with the one agent type that needs each.
+        sole_teams: The ranking resources that do not count, with the one agent type that needs each.
         counted: The others.
     """
 
@@ -40,10 +40,12 @@ class Contest:
         state: State,
         tight: Collection[Supply],
         needed: Collection[Supply],
-        known: KnownShortages,
+        known: KnownResources,
     ) -> None:
-        self._by_supply: dict[Supply, Shortages] = {}
-        self._by_kind: dict[int, dict[int, Shortage]] = {}  # Then by the bits of their places.
+        self._by_supply: dict[Supply, RankingResources] = {}
+        self._by_kind: dict[
+            int, dict[int, RankingResource]
+        ] = {}  # Then by the bits of their places.
         for supply in tight:
             if isinstance(supply, Headroom):
                 self._by_supply[supply] = (_of_limit(supply, known),)
@@ -52,33 +54,33 @@ class Contest:
                 known[kind, bits] = _of_capacity(state, supplies)
             self._by_kind.setdefault(kind, {})[bits] = known[kind, bits]
             self._by_supply.update(dict.fromkeys(supplies, (known[kind, bits],)))
-        self._parts: dict[tuple[int, int], Shortage] = {}  # By kind and place bits.
-        self.sole_teams: dict[Shortage, str] = {}
-        self.counted: dict[Shortage, None] = {}
+        self._parts: dict[tuple[int, int], RankingResource] = {}  # By kind and place bits.
+        self.sole_teams: dict[RankingResource, str] = {}
+        self.counted: dict[RankingResource, None] = {}
         for supply in work.counted(needed, 3):
-            for shortage in self.overlapping([supply]):
-                self._count_teams(shortage, supply.teams)
+            for resource in self.overlapping([supply]):
+                self._count_teams(resource, supply.teams)
         for supply in work.counted(_shared_exactly(tight, needed), 3):
             self._add_part(supply, known)
 
-    def _add_part(self, supply: Capacity, known: KnownShortages) -> None:
+    def _add_part(self, supply: Capacity, known: KnownResources) -> None:
         (kind,) = supply.kinds
         if supply.place_bits and supply.place_bits not in self._by_kind[kind]:
             (whole,) = self._by_supply[supply]
             # The whole's total keeps its shares comparable with those of wider requests.
-            part = Shortage(Units(kind, supply.places), whole.total)
+            part = RankingResource(Units(kind, supply.places), whole.total)
             part = known.setdefault((whole, supply.place_bits), part)
             self._parts[_units_of(supply)] = part
             self.counted[part] = None
 
-    def _count_teams(self, shortage: Shortage, teams: Iterable[str]) -> None:
+    def _count_teams(self, resource: RankingResource, teams: Iterable[str]) -> None:
         for team in islice(teams, 2):
-            if shortage not in self.counted and self.sole_teams.setdefault(shortage, team) != team:
-                del self.sole_teams[shortage]
-                self.counted[shortage] = None
+            if resource not in self.counted and self.sole_teams.setdefault(resource, team) != team:
+                del self.sole_teams[resource]
+                self.counted[resource] = None
 
-    def overlapping(self, supplies: Iterable[Supply]) -> Iterator[Shortage]:
-        """Yield the shortages, counted or not, that have units in common with some supplies."""
+    def overlapping(self, supplies: Iterable[Supply]) -> Iterator[RankingResource]:
+        """Yield the ranking resources, counted or not, that have units in common with some supplies."""
         for supply in supplies:
             if isinstance(supply, Capacity) and (part := self._parts.get(_units_of(supply))):
                 yield part
@@ -89,10 +91,13 @@ class Contest:
                 work.spend(len(of_kind) // 5)
                 yield from (each for bits, each in of_kind.items() if bits & supply.place_bits)
 
-    def shortages_of(
-        self, profile: Profile, tight: tuple[Supply, ...], joined: Collection[Shortage] = ()
-    ) -> Shortages:
-        """Return the shortages by which a profile ranks. Those in `joined` count too."""
+    def resources_of(
+        self,
+        profile: DemandProfile,
+        tight: tuple[Supply, ...],
+        joined: Collection[RankingResource] = (),
+    ) -> RankingResources:
+        """Return the ranking resources by which a profile ranks. Those in `joined` count too."""
         if not tight:
             return ()
         # A request whose tight supplies are all its own still competes for the others.
@@ -140,14 +145,14 @@ def _merge(supplies: Iterable[Capacity]) -> Iterator[tuple[int, int, list[Capaci
             yield kind, bits, members
 
 
-def _of_limit(supply: Headroom, known: KnownShortages) -> Shortage:
+def _of_limit(supply: Headroom, known: KnownResources) -> RankingResource:
     limit = supply.limit
     if limit not in known:
-        known[limit] = Shortage(Units(limit.kind, None), limit.total, limit.row)
+        known[limit] = RankingResource(Units(limit.kind, None), limit.total, limit.row)
     return known[limit]
 
 
-def _of_capacity(state: State, supplies: list[Capacity]) -> Shortage:
+def _of_capacity(state: State, supplies: list[Capacity]) -> RankingResource:
     (kind,) = supplies[0].kinds
     places = np.logical_or.reduce([supply.places for supply in work.counted(supplies, 10)])
     if kind == GPU_COLUMN:
@@ -155,4 +160,4 @@ def _of_capacity(state: State, supplies: list[Capacity]) -> Shortage:
     else:
         total = int(state.fleet.matrix.capacity[places, kind].sum())
     is_whole = total == state.fleet.totals[kind]
-    return Shortage(Units(kind, None if is_whole else places), total)
+    return RankingResource(Units(kind, None if is_whole else places), total)

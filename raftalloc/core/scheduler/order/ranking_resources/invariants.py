@@ -1,4 +1,4 @@
-"""Check the cached shortages against ones that are computed afresh."""
+"""Check the cached ranking resources against ones that are computed afresh."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from copy import copy
 from dataclasses import replace
 
 from raftalloc.core import work
-from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.core.state.quotas.shares import ShareCache
 from raftalloc.core.state.root import State
 
 
-def check_shortages(state: State) -> Iterator[str]:
-    if not (shortages.cached(state) and shortages.may_exist(state)):
+def check_ranking_resources(state: State) -> Iterator[str]:
+    if not (resource_index.cached(state) and resource_index.may_exist(state)):
         return
-    kept = shortages.current(state)
+    kept = resource_index.current(state)
     restored = copy(state)
-    restored.caches = replace(state.caches, shares=ShareCache(), shortages=None)
-    fresh = shortages.current(restored)
+    restored.caches = replace(state.caches, shares=ShareCache(), ranking_resources=None)
+    fresh = resource_index.current(restored)
     for bucket in work.counted(state.queue.buckets.by_key.values(), 20):
         row = state.quotas.charged_row(state.queue.requests[bucket.head].queued.agent_type)
         kept_shares, fresh_shares = (
@@ -26,4 +26,4 @@ def check_shortages(state: State) -> Iterator[str]:
             for index in (kept, fresh)
         )
         if kept_shares != fresh_shares:
-            yield f"request {bucket.head} has stale shortages"
+            yield f"request {bucket.head} has stale ranking resources"

@@ -16,15 +16,15 @@ from raftalloc.core.fairshare.units import has_own_share
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.scheduler.order.shortages.supplies import (
+from raftalloc.core.scheduler.order.ranking_resources.supplies import (
     Capacity,
     Cards,
     Headroom,
     Limit,
-    Need,
     Nodes,
     Providers,
     Supply,
+    SupplyNeed,
     limited_amounts,
     limits_of,
     takes_whole_cards,
@@ -36,15 +36,15 @@ from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 
 _UNLIMITED: Final = 0
-"""The position in `Profiles.times` that stands for a missing supply."""
+"""The position in `DemandProfiles.times` that stands for a missing supply."""
 
 
 @dataclass(slots=True, eq=False)
-class Profile:
+class DemandProfile:
     """Requests with the same needs of the same supplies.
 
     Attributes:
-        number: Its column in `Profiles.parts`. It is never 0.
+        number: Its column in `DemandProfiles.parts`. It is never 0.
         supplies: All but the nodes.
         tight: The tight ones among those, while some bucket has this profile.
         fallbacks: The providers and GPUs of its alternatives. It competes for them, but they are never tight.
@@ -81,7 +81,7 @@ class _Role(NamedTuple):
     selector: Hashable
 
 
-class Profiles:
+class DemandProfiles:
     """The profiles that have been seen, and their supplies. Nothing is removed.
 
     Attributes:
@@ -91,24 +91,25 @@ class Profiles:
     """
 
     def __init__(self, state: State) -> None:
-        self.by_number: dict[int, Profile] = {}
+        self.by_number: dict[int, DemandProfile] = {}
         self.times: Column = np.array([np.iinfo(np.int64).max])
         self.parts: Column = np.full((2, 1), _UNLIMITED)
         self.capacities: dict[Hashable, Capacity] = {}
         self.headrooms: dict[int, dict[Limit, Headroom]] = {}  # By quota row.
         self.stale: dict[Supply, None] = {}
-        self._by_key: dict[Hashable, Profile | None] = {}
+        self._by_key: dict[Hashable, DemandProfile | None] = {}
         self._teams: dict[str, _Team] = {}
         self._models = sorted(state.fleet.models)
         self._kind_count = len(state.kinds)
+        # `stale` has every supply that a change up to this version has touched since its last count.
         self._matrix_version = state.fleet.matrix.version
 
-    def find(self, state: State, queued: Queued) -> Profile | None:
-        """Return the profile of a request's primary demand, or None if it can have no shortage."""
+    def find(self, state: State, queued: Queued) -> DemandProfile | None:
+        """Return the profile of a request's primary demand, or None if it can have no ranking resource."""
         if queued.agent_type not in self._teams:
             self._teams[queued.agent_type] = _describe_team(state, queued.agent_type)
         team = self._teams[queued.agent_type]
-        if not _may_have_shortage(state, queued, team):
+        if not _may_have_resource(state, queued, team):
             return None
         terms = queued.terms
         members = (terms.gang_min or queued.count) if queued.gang else 1
@@ -175,7 +176,7 @@ class Profiles:
                 self.times[supply.positions] = supply.recount(state)
                 del self.stale[supply]
 
-    def tight_supplies(self, state: State, profile: Profile) -> tuple[Supply, ...]:
+    def tight_supplies(self, state: State, profile: DemandProfile) -> tuple[Supply, ...]:
         """Return the tight supplies of one profile, or none if it waits for nodes."""
         self.mark_suppliers(state)
         self.recount(state, profile.all_supplies)
@@ -184,7 +185,9 @@ class Profiles:
 
     # Creating a profile
 
-    def _create(self, state: State, queued: Queued, members: int, team: _Team) -> Profile | None:
+    def _create(
+        self, state: State, queued: Queued, members: int, team: _Team
+    ) -> DemandProfile | None:
         roles = [
             _compile_role(state, role, role.count if queued.terms.roles else members, team)
             for role in work.counted(role_requests(queued), 200)
@@ -193,7 +196,7 @@ class Profiles:
         is_draw = queued.reservation_id > 0  # Its reservation decides its nodes and its quota.
         if not is_draw:
             needs += self._limit_needs(state, roles, team)
-        if not any(supply.may_be_shortage for supply, _ in needs):
+        if not any(supply.may_rank for supply, _ in needs):
             return None
         largest_role = max(roles, key=lambda role: role.members)
         profile = self._add(None if is_draw else self._node_need(state, largest_role), needs)
@@ -210,24 +213,27 @@ class Profiles:
                 needs = self._own_needs(state, _compile_role(state, option, 1, team))
                 yield from (supply for supply, _ in needs)
 
-    def _own_needs(self, state: State, role: _Role) -> Iterator[tuple[Supply, Need]]:
+    def _own_needs(self, state: State, role: _Role) -> Iterator[tuple[Supply, SupplyNeed]]:
         demand = role.demand
         if demand.gpu:
             cards = self._capacity(state, Cards, [GPU_COLUMN], role)
-            yield cards, Need((demand.spec.gpu_memory_mib or demand.gpu,), role.members)
+            yield cards, SupplyNeed((demand.spec.gpu_memory_mib or demand.gpu,), role.members)
         for kind, amount in demand.provider_parts:
-            yield self._capacity(state, Providers, [kind], role), Need((amount,), role.members)
+            yield (
+                self._capacity(state, Providers, [kind], role),
+                SupplyNeed((amount,), role.members),
+            )
 
-    def _node_need(self, state: State, role: _Role) -> tuple[Supply, Need] | None:
+    def _node_need(self, state: State, role: _Role) -> tuple[Supply, SupplyNeed] | None:
         amounts = {kind: amount for kind, amount in role.demand.node_parts if kind != GPU_COLUMN}
         if not amounts:
             return None
         nodes = self._capacity(state, Nodes, list(amounts), role)
-        return nodes, Need(tuple(amounts.values()), role.members)
+        return nodes, SupplyNeed(tuple(amounts.values()), role.members)
 
     def _limit_needs(
         self, state: State, roles: list[_Role], team: _Team
-    ) -> Iterator[tuple[Supply, Need]]:
+    ) -> Iterator[tuple[Supply, SupplyNeed]]:
         totals: Counter[int] = Counter()
         for role in roles:
             for kind, amount in limited_amounts(state, role.demand).items():
@@ -237,7 +243,7 @@ class Profiles:
                 by_limit = self.headrooms.setdefault(limit.row, {})
                 if limit not in by_limit:
                     by_limit[limit] = Headroom(limit)
-                yield by_limit[limit], Need((min(totals[limit.kind], NO_LIMIT),), 1)
+                yield by_limit[limit], SupplyNeed((min(totals[limit.kind], NO_LIMIT),), 1)
 
     def _capacity(
         self, state: State, supply_type: type[Capacity], kinds: list[int], role: _Role
@@ -252,8 +258,8 @@ class Profiles:
         return self.capacities[key]
 
     def _add(
-        self, node_need: tuple[Supply, Need] | None, needs: list[tuple[Supply, Need]]
-    ) -> Profile:
+        self, node_need: tuple[Supply, SupplyNeed] | None, needs: list[tuple[Supply, SupplyNeed]]
+    ) -> DemandProfile:
         positions = [self._position(*node_need) if node_need else _UNLIMITED]
         positions += [self._position(*each) for each in needs]
         lines, number = self.parts.shape
@@ -262,10 +268,10 @@ class Profiles:
         parts[: len(positions), number] = positions
         self.parts = parts
         nodes = node_need[0] if node_need else None
-        self.by_number[number] = Profile(number, nodes, tuple(supply for supply, _ in needs))
+        self.by_number[number] = DemandProfile(number, nodes, tuple(supply for supply, _ in needs))
         return self.by_number[number]
 
-    def _position(self, supply: Supply, need: Need) -> int:
+    def _position(self, supply: Supply, need: SupplyNeed) -> int:
         if need not in supply.needs:
             supply.add_need(need, len(self.times))
             self.times = np.append(self.times, 0)
@@ -285,7 +291,7 @@ def _describe_team(state: State, agent_type: str) -> _Team:
     return _Team(state.admitted_pools(agent_type), limits)
 
 
-def _may_have_shortage(state: State, queued: Queued, team: _Team) -> bool:
+def _may_have_resource(state: State, queued: Queued, team: _Team) -> bool:
     kinds = [state.kinds.column(kind) for kind, _ in queued.mean_demand()]
     if min(kinds, default=-1) < 0 or (queued.reservation_id and not queued.needs_fleet):
         return False

@@ -8,7 +8,7 @@ from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.records import FITS_NOW, Blocker, Change
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query.explain_migration import MigrationExplanation, explain_move
+from raftalloc.core.query.explanation.migration import MigrationExplanation, explain_move
 from tests.core.oracle.blockers import Move, verify
 from tests.core.support.commands import (
     allocate,

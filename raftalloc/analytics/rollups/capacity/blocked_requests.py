@@ -15,7 +15,12 @@ from typing import Any, Final, NamedTuple
 from raftalloc.analytics.rollups import measures
 from raftalloc.analytics.rollups.budget_scopes import scoped_blocker
 from raftalloc.analytics.rollups.capacity import causes
-from raftalloc.analytics.rollups.capacity.causes import LACKING, QUOTA_CAUSES, Shortage, name_cause
+from raftalloc.analytics.rollups.capacity.causes import (
+    LACKING,
+    QUOTA_CAUSES,
+    FleetCause,
+    name_cause,
+)
 from raftalloc.analytics.rollups.capacity.inventory import (
     Candidates,
     Inventory,
@@ -54,17 +59,17 @@ class Form(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """A cause, and any shortage in the fleet, which can exist beside another cause."""
+    """A cause, and any cause in the fleet, which can exist beside it."""
 
     cause: Blocker
-    shortage: Shortage | None = None
+    fleet_cause: FleetCause | None = None
 
     def unmet(self, need: Need) -> dict[Series, int]:
         """Return one member's demand on the fleet, which is none while a quota holds it back."""
-        if self.shortage is None or self.cause.type in QUOTA_CAUSES:
+        if self.fleet_cause is None or self.cause.type in QUOTA_CAUSES:
             return {}
-        kind = self.shortage.cause.kind
-        return dict.fromkeys(series_of(self.shortage.segment, kind), need.amount(kind))
+        kind = self.fleet_cause.cause.kind
+        return dict.fromkeys(series_of(self.fleet_cause.segment, kind), need.amount(kind))
 
 
 @dataclass(slots=True)
@@ -79,7 +84,7 @@ class Group:
     duration_ms: int = 0
 
 
-class Shortages:
+class BlockedRequests:
     """The pending requests by form, and the rejections since the last review.
 
     Attributes:
@@ -144,14 +149,14 @@ class Shortages:
             return rejected
         groups = list(islice(self.groups.values(), REVIEWED_MAX))
         forms = [group.form for group in groups] + list(islice(self.rejections, REVIEWED_MAX))
-        found = {form: self._find_shortage(form) for form in forms}
+        found = {form: self._find_fleet_cause(form) for form in forms}
         ahead = {each.segment: each for group in groups if (each := found[group.form])}
 
         def judge(form: Form, rule: Blocker | None, duration_ms: int) -> Verdict:
             if rule:
                 return Verdict(rule, found[form])
-            shortage = found[form] or self._find_obstacle(form, ahead, booked(duration_ms))
-            return Verdict(shortage.cause, shortage) if shortage else _as_recorded(form)
+            fleet_cause = found[form] or self._find_obstacle(form, ahead, booked(duration_ms))
+            return Verdict(fleet_cause.cause, fleet_cause) if fleet_cause else _as_recorded(form)
 
         for group in groups:
             self.groups.move_to_end(group.form)
@@ -193,8 +198,8 @@ class Shortages:
             return Verdict(limit)
         if cause.type not in causes.FLEET_CAUSES:
             return None
-        if shortage := self._find_shortage(form):
-            return Verdict(shortage.cause, shortage)
+        if fleet_cause := self._find_fleet_cause(form):
+            return Verdict(fleet_cause.cause, fleet_cause)
         obstacle = self._find_obstacle(form, {}, booked(need.duration_ms))
         if obstacle is None or obstacle.cause != cause:
             return None
@@ -213,16 +218,16 @@ class Shortages:
                 return Verdict(cause, obstacle)
         return Verdict(cause, obstacle) if cause.type == causes.RESERVED else None
 
-    def _find_shortage(self, form: Form) -> Shortage | None:
+    def _find_fleet_cause(self, form: Form) -> FleetCause | None:
         need = Need.decode(form.need)
-        return causes.find_shortage(self._inventory, need, self._path(form), self.backlog)
+        return causes.find_fleet_cause(self._inventory, need, self._path(form), self.backlog)
 
     def post_levels(self, at_ms: int, sign: int, facts: Facts) -> None:
         """Take back (-1) or restore (+1) all levels."""
         for group in self.groups.values():
             self._post(at_ms, group, sign * group.members, facts)
 
-    def _find_rule(self, group: Group, shortage: Shortage | None) -> Blocker | None:
+    def _find_rule(self, group: Group, fleet_cause: FleetCause | None) -> Blocker | None:
         """Return the cause of a wait, unless it lies in the fleet."""
         form = group.form
         recorded = Blocker.decode(group.form.recorded)
@@ -232,7 +237,7 @@ class Shortages:
             return reached
         if recorded.type in LACKING:
             return None
-        if shortage is None:
+        if fleet_cause is None:
             return recorded
         # The fold cannot check a quota's other rules, so they stand until the quota changes.
         is_limit = recorded.type == blockers.QUOTA and is_kind(recorded.kind)
@@ -244,8 +249,8 @@ class Shortages:
         return None if is_lifted else recorded
 
     def _find_obstacle(
-        self, form: Form, ahead: Mapping[Segment, Shortage], booked: Array
-    ) -> Shortage | None:
+        self, form: Form, ahead: Mapping[Segment, FleetCause], booked: Array
+    ) -> FleetCause | None:
         """Explain a request that seems to fit: the capacity is kept for other work."""
         inventory = self._inventory
         need = Need.decode(form.need)
@@ -262,13 +267,13 @@ class Shortages:
             for each in (nodes.free, (nodes.free - taken).clip(0))
         )
         if unbooked < need.members <= free:
-            return Shortage(name_cause(causes.RESERVED, recorded.kind, need), segment)
+            return FleetCause(name_cause(causes.RESERVED, recorded.kind, need), segment)
         # Providers share a segment, but not a queue.
         is_on_nodes = inventory.scope(recorded.kind) == NODE
         if is_on_nodes and (other := ahead.get(segment)):
-            return Shortage(name_cause(other.cause.type, other.cause.kind, need), segment)
+            return FleetCause(name_cause(other.cause.type, other.cause.kind, need), segment)
         # The fold does not follow single devices or topology rules, so trust the scheduler.
-        return Shortage(recorded, segment)
+        return FleetCause(recorded, segment)
 
     def _form(self, request: Allocate | Queued, recorded: str) -> Form:
         path = self._labels.payers.path(request.agent_type)
@@ -292,7 +297,7 @@ class Shortages:
 
     def _label(self, form: Form, verdict: Verdict, duration_ms: int = 0) -> dict[str, Value]:
         need = Need.decode(form.need)
-        short = verdict.shortage.cause if verdict.shortage else verdict.cause
+        short = verdict.fleet_cause.cause if verdict.fleet_cause else verdict.cause
         # Only `FLEET` names providers. Older releases would take those in `CAUSE` for GPU models.
         named = causes.with_providers(self._inventory, short, need, self._path(form))
         stored = self._stored_needs.setdefault(
@@ -310,8 +315,8 @@ class Shortages:
             measures.BUCKET: str(size),
             BLOCKER: form.recorded,
             CAUSE: verdict.cause.encode(),
-            FLEET: named.encode() if verdict.shortage or named != short else "",
-            measures.SHORT_POOL: verdict.shortage.segment.pool if verdict.shortage else "",
+            FLEET: named.encode() if verdict.fleet_cause or named != short else "",
+            measures.SHORT_POOL: verdict.fleet_cause.segment.pool if verdict.fleet_cause else "",
             NEED: form.need if form.need in stored else "",
         }
 
@@ -343,8 +348,8 @@ class Shortages:
 
     def load(self, saved: Mapping[str, Any]) -> None:
         for form, (cause, short), *rest in saved["groups"]:
-            shortage = short and Shortage(Blocker(*short[0]), Segment(*short[1]))
-            group = Group(Form(*form), Verdict(Blocker(*cause), shortage), *rest)
+            fleet_cause = short and FleetCause(Blocker(*short[0]), Segment(*short[1]))
+            group = Group(Form(*form), Verdict(Blocker(*cause), fleet_cause), *rest)
             self.groups[group.form] = group
             self._add_backlog(group, group.members)
         groups = list(self.groups.values())

@@ -1,7 +1,7 @@
-"""Compute a quota's share of one *shortage*: some providers or GPUs, or a limit that teams share.
+"""Compute a quota's share of one *ranking resource*: some providers or GPUs, or a limit that teams share.
 
 The share is what the quota holds of that, over the total and its weight. As with the dominant share,
-its nominal quota and dedicated pools do not count. `scheduler.order.shortages` finds the shortages.
+its nominal quota and dedicated pools do not count. `scheduler.order.ranking_resources` finds these resources.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ALLOCATION_COUNT: Final = -1
 
 
 @dataclass(slots=True, eq=False)
-class Shortage:
+class RankingResource:
     """Something that teams compete for. Valid until the fleet or a quota's settings change.
 
     Attributes:
@@ -87,5 +87,5 @@ class Shortage:
         return tally
 
 
-Shortages = tuple[Shortage, ...]
-"""The shortages by which a request ranks. Its quota's largest share of them counts."""
+RankingResources = tuple[RankingResource, ...]
+"""The ranking resources by which a request ranks. Its quota's largest share of them counts."""

@@ -6,10 +6,10 @@ import pytest
 
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting
-from raftalloc.core.model.records import ShortageShare
+from raftalloc.core.model.records import ResourceShare
 from raftalloc.core.model.scheduling.placement_spec import Alternative, GangRole, PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.fairshare.support import job, order, team
 from tests.core.support.commands import node, provider, quota, quota_with, reserve
 from tests.core.support.harness import HOUR, MINUTE, Harness
@@ -66,8 +66,8 @@ def test_views_have_the_share_that_decides_beside_the_dominant_one():
     request_id = harness.submit(job("audit_1", **on("pg"))).subject
     first, _ = views.queue(harness.state)
     assert first.share_millionths == 605_000
-    assert first.shortage_share == ShortageShare("pg", (("audit", 250_000),))
-    assert explain_pending(harness.state, request_id).shortage_share == first.shortage_share
+    assert first.resource_share == ResourceShare("pg", (("audit", 250_000),))
+    assert explain_pending(harness.state, request_id).resource_share == first.resource_share
 
 
 def test_a_nominal_quota_still_goes_first():
@@ -108,7 +108,7 @@ def test_a_tighter_limit_of_its_own_does_not_shut_a_team_out():
     assert divide(harness, ALL_OF_PG, on("pg")) == EVEN
 
 
-def test_stranded_cores_do_not_make_a_provider_the_shortage():
+def test_stranded_cores_do_not_make_a_provider_the_ranking_resource():
     harness = fleet(*(node(f"n{number}", cpu=39) for number in range(9)))
     assert divide(harness, {"cpu": 80}, on("pg", cpu=40)) == {"etl": 2}
 

@@ -51,8 +51,8 @@ from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pools import ready_providers, usable_providers
 from raftalloc.core.placement.roles import place_roles
 from raftalloc.core.placement.topology import lacks_affinity_target, unknown_attributes
-from raftalloc.core.query import explain
-from raftalloc.core.query.releases import ReleaseSearch
+from raftalloc.core.query.explanation import explain
+from raftalloc.core.query.explanation.releases import ReleaseSearch
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.feasibility import (
     compile_request,

@@ -8,7 +8,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS, Blocker
-from raftalloc.core.query.explain import explain, explain_pending
+from raftalloc.core.query.explanation.explain import explain, explain_pending
 from tests.core.support.commands import allocate, node, not_none, provider, quota, reserve
 from tests.core.support.harness import Harness
 

@@ -1,4 +1,4 @@
-"""Keep the shortages of the queue buckets current, at a cost that follows what has changed."""
+"""Keep the ranking resources of the queue buckets current, at a cost that follows what has changed."""
 
 from __future__ import annotations
 
@@ -11,29 +11,33 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare.shortages import Shortage, Shortages
+from raftalloc.core.fairshare.ranking_resources import RankingResource, RankingResources
 from raftalloc.core.model.events import Queued
-from raftalloc.core.scheduler.order.shortages.contest import Contest, KnownShortages
-from raftalloc.core.scheduler.order.shortages.profiles import Profile, Profiles, select_tight
-from raftalloc.core.scheduler.order.shortages.supplies import Nodes, Supply
+from raftalloc.core.scheduler.order.ranking_resources.contest import Contest, KnownResources
+from raftalloc.core.scheduler.order.ranking_resources.profiles import (
+    DemandProfile,
+    DemandProfiles,
+    select_tight,
+)
+from raftalloc.core.scheduler.order.ranking_resources.supplies import Nodes, Supply
 from raftalloc.core.state.root import State
 
 _UNUSED_MAX: Final = 512
-"""The profiles, agent types and shortages that may outlive their requests before the index is rebuilt."""
+"""The profiles, agent types and ranking resources that may outlive their requests before the index is rebuilt."""
 _OUTDATED: Final = -1
 _Key = TypeVar("_Key")
 _Array = TypeVar("_Array", Column, Mask)
 
 
 def applies(state: State) -> bool:
-    """Return whether the queue order uses shortages. Past usage is not known by supplier."""
+    """Return whether the queue order uses ranking resources. Past usage is not known by supplier."""
     queue = state.queue
     has_history = queue.settings.past_weight or queue.uses_fair_tree()
     return state.rules.shortage_shares and queue.uses_shares() and not has_history
 
 
 def may_exist(state: State, new: Queued | None = None) -> bool:
-    """Return whether any pending request, or a new one, may have a shortage. That takes a rival."""
+    """Return whether any pending request, or a new one, may have a ranking resource. That takes a rival."""
     if not applies(state):
         return False
     index = cached(state)
@@ -44,25 +48,25 @@ def may_exist(state: State, new: Queued | None = None) -> bool:
     return buckets.agent_type_count() + is_new_team > 1
 
 
-def cached(state: State) -> ShortageIndex | None:
+def cached(state: State) -> RankingResourceIndex | None:
     """Return the index as it is, in order to report a change to it."""
-    index = state.caches.shortages
-    return index if isinstance(index, ShortageIndex) else None
+    index = state.caches.ranking_resources
+    return index if isinstance(index, RankingResourceIndex) else None
 
 
-def current(state: State) -> ShortageIndex:
+def current(state: State) -> RankingResourceIndex:
     """Return the index, brought up to date. Requires `applies`."""
     index = cached(state)
     if index and index.is_current(state):
         return index
     # A query can be abandoned at any step, and must leave no partly updated index behind.
-    state.caches.shortages = None
+    state.caches.ranking_resources = None
     if index is None or not index.revalidate(state):
-        index = ShortageIndex(state)
+        index = RankingResourceIndex(state)
         state.caches.shares.clear()
         state.caches.shares.has_contest_changed = True
     index.refresh(state)
-    state.caches.shortages = index
+    state.caches.ranking_resources = index
     return index
 
 
@@ -75,34 +79,35 @@ def follow(state: State) -> None:
         current(state)
 
 
-def awaited_by(state: State, request_id: int) -> list[Shortage]:
-    """Return the shortages that a pending request waits for, whether or not a rival does."""
+def awaited_by(state: State, request_id: int) -> list[RankingResource]:
+    """Return the ranking resources that a pending request waits for, whether or not a rival does."""
     pending = state.queue.requests.get(request_id)
     return list(current(state).tight_of_slot(pending.slot)) if pending and applies(state) else []
 
 
-class ShortageIndex:
-    """The profile of each bucket, and the shortages of each profile.
+class RankingResourceIndex:
+    """The profile of each bucket, and the ranking resources of each profile.
 
     Attributes:
         live: The profiles that some bucket has.
         needed: Their supplies.
-        tight: The number of those profiles for which each possible shortage is tight.
+        tight: The number of those profiles for which each possible ranking resource is tight.
         times_max: A bound on how often any of them fits without regard to nodes. Nodes that have more
             room than that decide nothing, and are not recounted.
-        options: The distinct results of `Contest.shortages_of`. The first is empty.
+        options: The distinct results of `Contest.resources_of`. The first is empty.
     """
 
     def __init__(self, state: State) -> None:
-        self.profiles = Profiles(state)
-        self.live: dict[Profile, None] = {}
+        self.profiles = DemandProfiles(state)
+        self.live: dict[DemandProfile, None] = {}
         self.contest = Contest(state, (), (), {})
-        self.options: list[Shortages] = [()]
-        self._option_numbers: dict[Shortages, int] = {(): 0}
-        self._known: KnownShortages = {}
+        self.options: list[RankingResources] = [()]
+        self._option_numbers: dict[RankingResources, int] = {(): 0}
+        # Valid for the present settings. A tally follows every charge, or is None until recounted.
+        self._known: KnownResources = {}
         self._buckets = state.queue.buckets
         self._buckets.changed.update(dict.fromkeys(self._buckets.status.nonzero()[0].tolist()))
-        self._members: dict[int, tuple[Profile, str]] = {}  # With the agent type, by slot.
+        self._members: dict[int, tuple[DemandProfile, str]] = {}  # With the agent type, by slot.
         self._profile_of_slot: Column = np.zeros(0, np.int64)
         self._option_of_profile: Column = np.zeros(1, np.int64)
         self.needed: dict[Supply, None] = {}
@@ -110,8 +115,14 @@ class ShortageIndex:
         self._is_tight: Mask = np.zeros((0, 0), np.bool_)  # The last result of `select_tight`.
         self._is_live: Mask = np.zeros(1, np.bool_)
         self.times_max = 0
+        # If this equals the fleet matrix's version and no bucket has changed, every result is current.
+        # A change that the matrix does not count, such as a quota's usage, must set it to `_OUTDATED`.
         self._matrix_version = _OUTDATED
+        # Unless this is set, `contest` reflects `tight`, the agent types that need each supply and the
+        # settings. It is set only during `current`, and `refresh` clears it by rebuilding `contest`.
         self._is_contest_stale = False
+        # Unless this is set, each supply has the suppliers and limits of the present settings. While it
+        # is set, `_matrix_version` is `_OUTDATED`, so `revalidate` runs before any result is read.
         self._are_settings_stale = False
 
     # Changes
@@ -140,35 +151,35 @@ class ShortageIndex:
         return type(supply) is Nodes and supply.is_ample(self.times_max)
 
     def on_charged(self, state: State, allocation_row: int, sign: int) -> None:
-        for shortage in self._known.values():
-            shortage.charge(state, allocation_row, sign)
+        for resource in self._known.values():
+            resource.charge(state, allocation_row, sign)
 
     def on_batch_applied(self, state: State) -> None:
         """Drop the tallies of the suppliers that the kernel has charged."""
         matrix = state.fleet.matrix
         self.profiles.mark_quotas(self.profiles.headrooms)
-        for shortage in self._known.values():
-            places = shortage.units.places
+        for resource in self._known.values():
+            places = resource.units.places
             if places is not None and places[matrix.row_versions == matrix.version].any():
-                shortage.tally = None
+                resource.tally = None
 
     # Results
 
     def option_numbers(self, slots: Column) -> Column:
-        """Return the position in `options` of each bucket's shortages."""
+        """Return the position in `options` of each bucket's ranking resources."""
         return self._option_of_profile[self._profile_of_slot[slots]]
 
-    def of_slot(self, slot: int, joined: Shortages = ()) -> Shortages:
-        """Return a bucket's shortages. `joined` is the result of `joined_by` for a new request."""
+    def of_slot(self, slot: int, joined: RankingResources = ()) -> RankingResources:
+        """Return a bucket's ranking resources. `joined` is the result of `joined_by` for a new request."""
         if slot not in self._members:
             return ()
         profile, _ = self._members[slot]
         if joined:
-            return self.contest.shortages_of(profile, profile.tight, joined)
+            return self.contest.resources_of(profile, profile.tight, joined)
         return self.options[self._option_of_profile.item(profile.number)]
 
-    def joined_by(self, state: State, new: Queued) -> Shortages:
-        """Return the shortages that count only beside a new request, since it is the first rival."""
+    def joined_by(self, state: State, new: Queued) -> RankingResources:
+        """Return the ranking resources that count only beside a new request, since it is the first rival."""
         sole_teams = self.contest.sole_teams
         if not (sole_teams and (profile := self._profile_of_new(state, new))):
             return ()
@@ -176,21 +187,21 @@ class ShortageIndex:
         own = new.agent_type
         return tuple(each for each in needed if sole_teams.get(each, own) != own)
 
-    def of_new(self, state: State, new: Queued) -> Shortages:
-        """Return the shortages of a request that is not pending."""
+    def of_new(self, state: State, new: Queued) -> RankingResources:
+        """Return the ranking resources of a request that is not pending."""
         if not (self.tight and (profile := self._profile_of_new(state, new))):
             return ()
         tight = self.profiles.tight_supplies(state, profile)
-        return self.contest.shortages_of(profile, tight, self.joined_by(state, new))
+        return self.contest.resources_of(profile, tight, self.joined_by(state, new))
 
-    def _profile_of_new(self, state: State, new: Queued) -> Profile | None:
+    def _profile_of_new(self, state: State, new: Queued) -> DemandProfile | None:
         size = self.profiles.size()
         profile = self.profiles.find(state, new)
         if self.profiles.size() > size:
             self._matrix_version = _OUTDATED  # Rejected requests must not grow the index for ever.
         return profile
 
-    def tight_of_slot(self, slot: int) -> Iterable[Shortage]:
+    def tight_of_slot(self, slot: int) -> Iterable[RankingResource]:
         profile, _ = self._members.get(slot, (None, ""))
         return self.contest.overlapping(profile.tight + profile.fallbacks) if profile else ()
 
@@ -231,7 +242,7 @@ class ShortageIndex:
             if self._choose_option(profile) and profile not in added:
                 state.caches.shares.has_contest_changed = True
 
-    def _follow_buckets(self, state: State) -> list[Profile]:
+    def _follow_buckets(self, state: State) -> list[DemandProfile]:
         """Follow the buckets that have opened or closed. Return the profiles that have become live."""
         buckets = self._buckets
         self._profile_of_slot = _extended(self._profile_of_slot, len(buckets.status))
@@ -250,7 +261,7 @@ class ShortageIndex:
         buckets.changed.clear()
         return added
 
-    def _count_bucket(self, profile: Profile, agent_type: str, change: int) -> None:
+    def _count_bucket(self, profile: DemandProfile, agent_type: str, change: int) -> None:
         profile.bucket_count += change
         self._fit_arrays()
         self._is_live[profile.number] = profile.bucket_count > 0
@@ -262,7 +273,7 @@ class ShortageIndex:
         for supply in profile.all_supplies:
             # Beyond two, the number of teams does not matter.
             if _count(supply.teams, agent_type, change) and len(supply.teams) <= 2:
-                self._is_contest_stale |= supply.may_be_shortage
+                self._is_contest_stale |= supply.may_rank
                 if supply.teams:
                     self.needed[supply] = None
                 else:
@@ -273,7 +284,7 @@ class ShortageIndex:
         self._is_live = _extended(self._is_live, count)
         self._option_of_profile = _extended(self._option_of_profile, count)
 
-    def _follow_usage(self, state: State, added: list[Profile]) -> list[Profile]:
+    def _follow_usage(self, state: State, added: list[DemandProfile]) -> list[DemandProfile]:
         """Update the tight supplies. Return the live profiles for which they may have changed."""
         profiles = self.profiles
         profiles.mark_suppliers(state)
@@ -297,7 +308,7 @@ class ShortageIndex:
         self._is_tight = is_tight
         return changed
 
-    def _differing(self, is_tight: Mask, added: list[Profile]) -> list[Profile]:
+    def _differing(self, is_tight: Mask, added: list[DemandProfile]) -> list[DemandProfile]:
         """Return `added`, and the other live profiles whose column differs from the last result."""
         lines, count = self._is_tight.shape
         if lines != len(is_tight):
@@ -306,22 +317,22 @@ class ShortageIndex:
         differing = map(self.profiles.by_number.__getitem__, numbers.tolist())
         return [each for each in dict.fromkeys([*added, *differing]) if each.bucket_count]
 
-    def _set_tight(self, profile: Profile, tight: tuple[Supply, ...]) -> None:
+    def _set_tight(self, profile: DemandProfile, tight: tuple[Supply, ...]) -> None:
         for supplies, change in (tight, +1), (profile.tight, -1):
             for supply in supplies:
-                if supply.may_be_shortage:
+                if supply.may_rank:
                     self._is_contest_stale |= _count(self.tight, supply, change)
         profile.tight = tight
 
-    def _choose_option(self, profile: Profile) -> bool:
-        """Record a profile's shortages, and return whether they have changed."""
-        shortages = self.contest.shortages_of(profile, profile.tight)
-        if shortages not in self._option_numbers:
-            self._option_numbers[shortages] = len(self.options)
-            self.options.append(shortages)
+    def _choose_option(self, profile: DemandProfile) -> bool:
+        """Record a profile's ranking resources, and return whether they have changed."""
+        resources = self.contest.resources_of(profile, profile.tight)
+        if resources not in self._option_numbers:
+            self._option_numbers[resources] = len(self.options)
+            self.options.append(resources)
         before = self._option_of_profile.item(profile.number)
-        self._option_of_profile[profile.number] = self._option_numbers[shortages]
-        return self._option_numbers[shortages] != before
+        self._option_of_profile[profile.number] = self._option_numbers[resources]
+        return self._option_numbers[resources] != before
 
 
 def _count(counts: Counter[_Key], key: _Key, change: int) -> bool:

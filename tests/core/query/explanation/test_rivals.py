@@ -3,9 +3,9 @@
 import pytest
 
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain_pending
-from raftalloc.core.query.rivals import add_rivals
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain_pending
+from raftalloc.core.query.explanation.rivals import add_rivals
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import Harness
 

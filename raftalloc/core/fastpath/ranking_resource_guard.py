@@ -1,4 +1,4 @@
-"""Check that a run changes neither what a pending request waits for, nor any share of a shortage."""
+"""Check that a run changes neither what a pending request waits for, nor any share of a ranking resource."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
-from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT
+from raftalloc.core.fairshare.ranking_resources import ALLOCATION_COUNT
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX
-from raftalloc.core.scheduler.order.shortages import index as shortages
-from raftalloc.core.scheduler.order.shortages.profiles import select_tight
-from raftalloc.core.scheduler.order.shortages.supplies import (
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
+from raftalloc.core.scheduler.order.ranking_resources.profiles import select_tight
+from raftalloc.core.scheduler.order.ranking_resources.supplies import (
     Cards,
     Headroom,
     Nodes,
@@ -29,8 +29,8 @@ _SUM_MAX: Final = FLEET_AMOUNT_MAX // KINDS_MAX
 """The amounts of a run are still unchecked, and must not overflow."""
 
 
-class ShortageGuard(NamedTuple):
-    """Whether the shortages hold throughout a run, provided that it grants nothing on `guarded_nodes`."""
+class RankingResourceGuard(NamedTuple):
+    """Whether the ranking resources hold throughout a run, provided that it grants nothing on `guarded_nodes`."""
 
     holds: bool
     guarded_nodes: tuple[int, ...] = ()
@@ -59,21 +59,21 @@ class _Change(NamedTuple):
         return members + suppliers
 
 
-def check(state: State, run: Run) -> ShortageGuard:
+def check(state: State, run: Run) -> RankingResourceGuard:
     """Bound how many times each need fits during a run, and compare the tight supplies at the bounds."""
-    if not (_has_rivals(state, run) and (index := shortages.current(state)).live):
-        return ShortageGuard(holds=True)
+    if not (_has_rivals(state, run) and (index := resource_index.current(state)).live):
+        return RankingResourceGuard(holds=True)
     inputs = run.inputs
     if int(inputs.amounts.max(initial=0)) * len(inputs.amounts) > _SUM_MAX:
-        return ShortageGuard(holds=False)
+        return RankingResourceGuard(holds=False)
     taken = _summarize(state, inputs.quotas, inputs.kinds, inputs.amounts)
     freed = _summarize_releases(state, run)
     needed = work.counted(index.needed, 5)
     supplies = [each for each in needed if taken.affects(each) or freed.affects(each)]
     if any(supply in index.tight for supply in supplies):
-        return ShortageGuard(holds=False)
+        return RankingResourceGuard(holds=False)
     if not index.times_max and all(isinstance(supply, Nodes) for supply in supplies):
-        return ShortageGuard(holds=True)
+        return RankingResourceGuard(holds=True)
     profiles = index.profiles
     profiles.recount(state, index.needed)
     least, most = profiles.times.copy(), profiles.times.copy()
@@ -83,21 +83,23 @@ def check(state: State, run: Run) -> ShortageGuard:
     parts = profiles.parts[:, [profile.number for profile in index.live]]
     is_doubtful = _may_change(least[parts], most[parts])
     if run.is_gang or not is_doubtful.any():  # The kernel must not stop within a gang.
-        return ShortageGuard(holds=not is_doubtful.any())
+        return RankingResourceGuard(holds=not is_doubtful.any())
     nodes = dict.fromkeys(profile.nodes for profile in compress(index.live, is_doubtful))
     # Nodes do not decide while a request fits on them as often as in its other supplies.
     enough = most[parts[1:, is_doubtful]].min(axis=0).max()
     guarded = _guard_emptiest(state, nodes, min(enough, _GUARDED_MAX), least)
     if _may_change(least[parts], most[parts]).any():
-        return ShortageGuard(holds=False)
-    return ShortageGuard(holds=True, guarded_nodes=guarded)
+        return RankingResourceGuard(holds=False)
+    return RankingResourceGuard(holds=True, guarded_nodes=guarded)
 
 
 def _has_rivals(state: State, run: Run) -> bool:
-    if not shortages.applies(state):
+    if not resource_index.applies(state):
         return False
     names = (state.quotas.names[row] for row in dict.fromkeys(run.inputs.quotas.tolist()))
-    return shortages.may_exist(state) or not all(map(state.queue.buckets.has_agent_type, names))
+    return resource_index.may_exist(state) or not all(
+        map(state.queue.buckets.has_agent_type, names)
+    )
 
 
 def _may_change(least: Column, most: Column) -> Mask:

@@ -17,7 +17,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Constraint, Origin
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, Blocker, BlockerSets, Change
-from raftalloc.core.query.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import meets_plans, verify
 from tests.core.oracle.quota_remedies import raised

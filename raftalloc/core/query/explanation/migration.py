@@ -23,8 +23,8 @@ from raftalloc.core.model.records import (
     Explanation,
 )
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain_queued
+from raftalloc.core.query.explanation.blockers import find_blocker_sets
+from raftalloc.core.query.explanation.explain import explain_queued
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_moving_request,
     build_replacement_request,

@@ -1,4 +1,4 @@
-"""Reference definition of shortages and of the shares of them, with sets and no cache."""
+"""Reference definition of ranking resources and of the shares of them, with sets and no cache."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Supply(NamedTuple):
         return self.kind == other.kind and bool(self.places & other.places)
 
 
-def shortages_of(world: World, queued: Queued) -> list[Supply]:
+def resources_of(world: World, queued: Queued) -> list[Supply]:
     own = _supplies(world, queued)
     if not (tight := _tight(world, queued, own)):
         return []
@@ -44,9 +44,9 @@ def shortages_of(world: World, queued: Queued) -> list[Supply]:
     if world.newcomer:
         needs.append((world.newcomer, _supplies(world, world.newcomer)))
     contested = [
-        shortage
-        for shortage in merged
-        if len({each.agent_type for each, needed in needs if any(map(shortage.overlaps, needed))})
+        resource
+        for resource in merged
+        if len({each.agent_type for each, needed in needs if any(map(resource.overlaps, needed))})
         > 1
     ]
     for supplies in tight, own:
@@ -60,21 +60,21 @@ def shortages_of(world: World, queued: Queued) -> list[Supply]:
     return []
 
 
-def held(world: World, shortage: Supply, quota: str, *, direct: bool) -> int:
+def held(world: World, resource: Supply, quota: str, *, direct: bool) -> int:
     grants = (live.grant for live in world.live.values() if not world.original_of(live))
     return sum(
-        _amount_in(world, shortage, grant)
+        _amount_in(world, resource, grant)
         for grant in grants
         if quota in world.chain(world.charged_to(grant))[: 1 if direct else None]
     )
 
 
-def total(world: World, shortage: Supply) -> int:
-    if shortage.quota or shortage.limit:  # A part of a shortage has the whole's total.
-        return shortage.limit
-    if shortage.kind == "gpu":
-        return 1000 * len(shortage.places)
-    return sum(world.rows[each].capacity[shortage.kind] for each in shortage.places)
+def total(world: World, resource: Supply) -> int:
+    if resource.quota or resource.limit:  # A part of a ranking resource has the whole's total.
+        return resource.limit
+    if resource.kind == "gpu":
+        return 1000 * len(resource.places)
+    return sum(world.rows[each].capacity[resource.kind] for each in resource.places)
 
 
 def teams_of(world: World, agent_type: str) -> list[tuple[str, bool]]:
@@ -84,15 +84,15 @@ def teams_of(world: World, agent_type: str) -> list[tuple[str, bool]]:
     return [*teams, (agent_type, True)] if world.members(agent_type) else teams
 
 
-def team_turn(world: World, shortage: Supply, agent_type: str) -> tuple[int, ...]:
-    """Return the token of the last grant of a shortage from the queue, at each level that had one."""
+def team_turn(world: World, resource: Supply, agent_type: str) -> tuple[int, ...]:
+    """Return the token of the last grant of a ranking resource from the queue, at each level that had one."""
     last_tokens = {
         team: grant.token
         for teams, grant in world.team_services
-        if _amount_in(world, shortage, replace(grant, devices=grant.devices[:1]))
+        if _amount_in(world, resource, replace(grant, devices=grant.devices[:1]))
         for team in teams
     }
-    forest, names = forest_of(world, shortage.kind)
+    forest, names = forest_of(world, resource.kind)
     for row, name in enumerate(names):
         if forest.usage(row) < forest.quota(row):  # A team within its nominal goes first.
             last_tokens[name, False] = -1
@@ -116,16 +116,16 @@ def is_related(world: World, grant: Granted, queued: Queued) -> bool:
     return not kinds
 
 
-def _amount_in(world: World, shortage: Supply, grant: Granted) -> int:
-    kind = shortage.kind
+def _amount_in(world: World, resource: Supply, grant: Granted) -> int:
+    kind = resource.kind
     if kind == COUNT:
         return 1
-    if shortage.quota or total(world, shortage._replace(limit=0)) == world.total(kind):
+    if resource.quota or total(world, resource._replace(limit=0)) == world.total(kind):
         return dict(grant.demand).get(kind, 0)
     if kind == "gpu":
-        return sum(n for card, n in grant.devices if (grant.node_id, int(card)) in shortage.places)
+        return sum(n for card, n in grant.devices if (grant.node_id, int(card)) in resource.places)
     parts = zip(grant.demand, grant.suppliers, strict=True)
-    return sum(n for (each, n), supplier in parts if each == kind and supplier in shortage.places)
+    return sum(n for (each, n), supplier in parts if each == kind and supplier in resource.places)
 
 
 def _merge(supplies) -> list[Supply]:

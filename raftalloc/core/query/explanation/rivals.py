@@ -27,17 +27,17 @@ from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
-from raftalloc.core.query.explain import PROMISED
+from raftalloc.core.query.explanation.explain import PROMISED
+from raftalloc.core.query.explanation.share_lead import ShareLead
+from raftalloc.core.query.explanation.startable import obtainable_amounts
 from raftalloc.core.query.holders import offering_providers
-from raftalloc.core.query.share_lead import ShareLead
-from raftalloc.core.query.startable import obtainable_amounts
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import listing
 from raftalloc.core.scheduler.order.classes import outranks_wait, slot_classes
-from raftalloc.core.scheduler.order.shortages import index as shortages
+from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.core.state.queue.pending import OVERDUE
 from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
@@ -424,7 +424,7 @@ class _Contest:
         is_one_release = [each.what for each in self._changes] == [FREE]
         own = self._slots.searchsorted(state.queue.requests[queued.request_id].slot)
         if self._is_opaque[own] or not (
-            is_one_release and among.any() and shortages.applies(state)
+            is_one_release and among.any() and resource_index.applies(state)
         ):
             return found
         types = self._buckets.agent_type[self._slots]

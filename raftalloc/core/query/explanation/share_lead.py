@@ -12,21 +12,21 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import contested, drf
 from raftalloc.core.fairshare.hierarchy import is_group, ranking_path
-from raftalloc.core.fairshare.shortages import Shortage
+from raftalloc.core.fairshare.ranking_resources import RankingResource
 from raftalloc.core.fairshare.units import Units, has_own_share
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.records import Change
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.timeline import allocations_on
 from raftalloc.core.scheduler import feasibility
+from raftalloc.core.scheduler.order.ranking_resources import supplies
 from raftalloc.core.scheduler.order.requesters import ranking_key
-from raftalloc.core.scheduler.order.shortages import supplies
 from raftalloc.core.state.quotas.shares import is_less
 from raftalloc.core.state.root import State
 
 
 class ShareLead:
-    """A pending request and a `FREE` change. Requires an order by shortages, and plain demands."""
+    """A pending request and a `FREE` change. Requires an order by ranking resources, and plain demands."""
 
     def __init__(self, state: State, queued: Queued, release: Change, may_grow: bool) -> None:
         """`may_grow` tells whether other work of the request's team could start first."""
@@ -59,7 +59,7 @@ class ShareLead:
             return False
         else:
             # Both request the kind, so it is contested, and the rival's dominant share is at least this.
-            measure = Shortage(self._units, state.fleet.totals[self._kind])
+            measure = RankingResource(self._units, state.fleet.totals[self._kind])
             own_share = drf.quota_share(state, self._queued.agent_type)
         return is_less(own_share, measure.share(state, other, -self._largest_loss(other)))
 
@@ -100,18 +100,20 @@ class ShareLead:
         return basis if self._stays_tight(basis[0], demand, limits) else None
 
     def _stays_tight(
-        self, shortage: Shortage, demand: Demand, limits: list[supplies.Limit]
+        self, resource: RankingResource, demand: Demand, limits: list[supplies.Limit]
     ) -> bool:
-        """Return whether a demand will fit its nodes and limits at least as often as its shortage."""
+        """Return whether a demand will fit its nodes and limits at least as often as its ranking resource."""
         state = self._state
         amounts = supplies.limited_amounts(state, demand)
         free = state.fleet.matrix.free[:, self._kind].clip(0)
-        if (places := shortage.units.places) is not None:
+        if (places := resource.units.places) is not None:
             free = free[places.reshape(len(free), -1).any(axis=1)]
         times = (int(free.sum()) + self._largest_release(self._held)) // amounts[self._kind]
         others: list[supplies.Supply] = [supplies.Headroom(each) for each in limits]
         if kinds := [kind for kind, _ in demand.node_parts if kind != self._kind]:
             others.append(supplies.Nodes(state, kinds, demand))
         for supply in others:
-            supply.add_need(supplies.Need(tuple(amounts[kind] for kind in supply.kinds), 1), 0)
+            supply.add_need(
+                supplies.SupplyNeed(tuple(amounts[kind] for kind in supply.kinds), 1), 0
+            )
         return all(supply.recount(state).item() >= times for supply in others)

@@ -40,10 +40,10 @@ from raftalloc.core.placement.pools import (
 )
 from raftalloc.core.placement.roles import blocking_role, count_placeable
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
-from raftalloc.core.query.deciding_share import shortage_share
+from raftalloc.core.query.deciding_share import resource_share
 from raftalloc.core.query.draw_prediction import predict_named, predict_shared
-from raftalloc.core.query.explain_overtaking import overtaking_blockers
-from raftalloc.core.query.explain_preemption import preemption_blockers
+from raftalloc.core.query.explanation.overtaking import overtaking_blockers
+from raftalloc.core.query.explanation.preemption import preemption_blockers
 from raftalloc.core.query.late_reservations import find_keeper, find_late
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.pool_growth import pool_blockers
@@ -155,7 +155,7 @@ def _explain_with_quota_context(
     return replace(
         explanation,
         levels=tuple((name, to_millionths(share)) for name, share in levels),
-        shortage_share=shortage_share(state, queued, view),
+        resource_share=resource_share(state, queued, view),
     )
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare.hierarchy import DEFAULT_ROW, ROOT_ROW
-from raftalloc.core.fairshare.shortages import ALLOCATION_COUNT
+from raftalloc.core.fairshare.ranking_resources import ALLOCATION_COUNT
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU_COLUMN
 from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
 from raftalloc.core.placement.demand import Demand
@@ -26,7 +26,7 @@ _RECOUNTED_MAX: Final = 500
 """Up to this many divisions, counting afresh costs less than finding the suppliers that changed."""
 
 
-class Need(NamedTuple):
+class SupplyNeed(NamedTuple):
     """The amount of each of a supply's kinds for one member, and the members that start together."""
 
     amounts: tuple[int, ...]
@@ -38,18 +38,18 @@ class Supply(ABC):
 
     Attributes:
         teams: The number of queue buckets that draw on it, by agent type.
-        needs: The position of each need in `Profiles.times`. The next three arrays have the same order.
+        needs: The position of each need in `DemandProfiles.times`. The next three arrays have the same order.
         amounts: Of shape (kinds, needs).
         free: The amounts that `counts` is based on, of shape (kinds, suppliers).
         counts: The members that fit, by need.
     """
 
-    may_be_shortage = True
+    may_rank = True
 
     def __init__(self, kinds: list[int]) -> None:
         self.kinds = kinds
         self.teams: Counter[str] = Counter()
-        self.needs: dict[Need, int] = {}
+        self.needs: dict[SupplyNeed, int] = {}
         self.positions: Column = np.zeros(0, np.int64)
         self.members: Column = np.zeros(0, np.int64)
         self.amounts: Column = np.zeros((len(kinds), 0), np.int64)
@@ -60,7 +60,7 @@ class Supply(ABC):
     def _read_free(self, state: State) -> Column:
         """Return the present value of `free`, which is never negative."""
 
-    def add_need(self, need: Need, position: int) -> None:
+    def add_need(self, need: SupplyNeed, position: int) -> None:
         amounts = np.array(need.amounts)[:, None]
         self.counts = np.append(self.counts, count_fitting(self.free, amounts))
         self.amounts = np.hstack([self.amounts, amounts])
@@ -153,7 +153,7 @@ class Nodes(Capacity):
         roomy_bits: Nodes that fit a member of any need, and have not changed since the last count.
     """
 
-    may_be_shortage = False
+    may_rank = False
     roomy_bits = 0
     _members_max = 1
 
@@ -161,7 +161,7 @@ class Nodes(Capacity):
         """Return whether every need certainly fits this often, both now and by the last count."""
         return self.roomy_bits.bit_count() >= times * self._members_max
 
-    def add_need(self, need: Need, position: int) -> None:
+    def add_need(self, need: SupplyNeed, position: int) -> None:
         self.roomy_bits = 0
         self._members_max = max(self._members_max, need.members)
         super().add_need(need, position)
@@ -252,7 +252,7 @@ class Headroom(Supply):
     def __init__(self, limit: Limit) -> None:
         super().__init__([limit.kind])
         self.limit = limit
-        self.may_be_shortage = limit.is_shared
+        self.may_rank = limit.is_shared
 
     def _read_free(self, state: State) -> Column:
         quotas = state.quotas

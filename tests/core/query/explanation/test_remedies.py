@@ -72,7 +72,7 @@ def test_larger_team_overtakes_only_if_a_release_can_make_it_smaller(kind, held,
     assert harness.events(Granted)[-2].agent_type == ("etl" if overtakes else "audit")
 
 
-def test_larger_team_may_overtake_if_a_release_ends_the_shortage():
+def test_larger_team_may_overtake_if_a_release_changes_the_ranking_resource():
     harness = Harness(node("n", cpu=20), provider("p", db_connections=20))
     harness.submit(allocate("etl", db_connections=7, count=2))
     harness.submit(allocate("audit", db_connections=6, cpu=19))

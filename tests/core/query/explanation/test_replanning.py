@@ -3,7 +3,7 @@
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Promised
 from raftalloc.core.model.records import FITS_NOW
-from raftalloc.core.query.explain import explain
+from raftalloc.core.query.explanation.explain import explain
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import DAY, HOUR, Harness
 
