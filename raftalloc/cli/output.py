@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.json_form import to_json
 from raftalloc.cli.table import Table
-from raftalloc.cli.table_layout import lay_out
+from raftalloc.cli.terminal_layout import lay_out
 from raftalloc.cli.wrapping import wrap
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import (

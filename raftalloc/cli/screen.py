@@ -61,10 +61,10 @@ def fit_table(table: Table, width: int, optional: Sequence[str] = ()) -> list[Te
 
 
 def _shorten(cell: Text, width: int) -> None:
-    """End a long cell after a whole word if one fits, since a cut number reads as another."""
-    if cell.cell_len > width:
+    """Truncate a cell. On a terminal, end it after a word, since a cut number reads as another."""
+    if cell.cell_len > width and sys.stdout.isatty():
         cell.plain = f"{wrap(cell.plain, width - 2)[0]} …"
-        cell.truncate(width, overflow="ellipsis")
+    cell.truncate(width, overflow="ellipsis")
 
 
 def fit_sections(

@@ -1,4 +1,4 @@
-"""Text tables, and their form in a pipe or file. `table_layout` fits them to a terminal.
+"""Text tables, and their form in a pipe or file. `terminal_layout` fits them to a terminal.
 
 Rich is slow to import and to render, so it lays out only the tables that need wrapping.
 """

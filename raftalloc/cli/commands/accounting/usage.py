@@ -15,6 +15,7 @@ from typer.core import TyperGroup
 from raftalloc.api.v1 import analytics_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
+from raftalloc.cli.charts import format_number
 from raftalloc.cli.commands.quota import tables
 from raftalloc.cli.connection import Connection, read_command, report_command
 from raftalloc.cli.month_options import MonthOptions
@@ -216,7 +217,7 @@ def _print_report(report: UsageReport) -> None:
             line.account,
             line.kind,
             line.node_class or EMPTY_CELL,
-            _format_hours(line.hours),
+            format_number(float(line.hours)) if output.is_brief() else _format_hours(line.hours),
             line.unit,
             _format_percent(line.hours, None if report.scoped else report.capacity.get(line.kind)),
         )

@@ -29,7 +29,7 @@ from raftalloc.cli.replicas.directory import create_ignored_directory
 from raftalloc.cli.replicas.generated_config import update_include
 from raftalloc.cli.replicas.quorum import find_leader
 from raftalloc.cli.signals import shutdown_event
-from raftalloc.cli.table_layout import lay_out
+from raftalloc.cli.terminal_layout import lay_out
 from raftalloc.config import load_config, load_connection
 from raftalloc.config.clusters import find_local_directory, is_started, started_directories
 from raftalloc.config.discovery import find_cluster

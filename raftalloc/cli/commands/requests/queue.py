@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.queue_table import print_pending
+from raftalloc.cli.commands.requests.pending_table import print_pending
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.queue import build_set_queue_request
 from raftalloc.errors import InvalidRequest

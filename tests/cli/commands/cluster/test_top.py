@@ -73,6 +73,7 @@ def test_q_quits_during_a_slow_refresh_and_restores_the_terminal(monkeypatch):
         assert termios.tcgetattr(device) == before
 
 
-def test_long_cell_ends_after_a_whole_word():
+def test_long_cell_ends_after_a_whole_word(monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     table = Table("", ("USED",), [("cpu=1/8 memory=0/3000",)])
     assert fit_table(table, 20)[1].plain.rstrip() == "cpu=1/8 …"

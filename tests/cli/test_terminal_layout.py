@@ -3,7 +3,7 @@
 import pytest
 
 from raftalloc.cli.table import Table
-from raftalloc.cli.table_layout import lay_out
+from raftalloc.cli.terminal_layout import lay_out
 from raftalloc.cli.wrapping import display_width, wrap
 
 JOBS = Table(
