@@ -25,12 +25,14 @@ reservation or session that its command created; `a+1` is the second member of `
     quota_spec NAME KIND=N.. [parent= nominal.KIND= borrow.KIND= lend.KIND= agent.KIND= allocations=
                          agent_allocations= soft refuse_unknown budget.KIND=10h/day,preempt
                          adjust.NAME=waits>5m:limit+20%,for=10m]      (replaces the whole quota)
+    limit NAME per_second=N [scope=quota:NAME|agent:ID|each_agent:QUOTA]      call NAME agent= type=
     queue set|start [order=fifo|priority|fair_share|priority_with_fairshare ageing= backfill=greedy|easy|conservative
                      depth= preemption=none|lower_priority reclaim=none|own|fair
                      grace= min_run= per_hour=]    (start: initial settings)
     session LABEL     lead REPLICA gap=MS     tick
     show node ID | quota NAME | waiting | live      (a query, not an entry)
 
+A quota's KIND can be a sum, such as `disk.*`. `call` asks a rate limit to admit one call.
 Any command takes `session=LABEL sequence=N` or `key=TEXT`, and `principal=NAME`.
 """
 
@@ -57,9 +59,12 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
-from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED, Outcome
 from raftalloc.core.model.rejections import describe
+from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.throttling import throttle
+from raftalloc.core.throttle.token_requests import throttled_by
 from tests.scenarios.adjustments import format_rule, take_adjustments
 
 _STATUS_NAMES = {GRANTED: "GRANTED", QUEUED: "QUEUED", DONE: "DONE"}
@@ -76,6 +81,8 @@ _PRIORITIES = {name.lower(): number for number, name in commands.PRIORITY_NAMES.
 
 _HIDDEN_EVENTS = ("WeightsSet", "Sought")
 """Frequent events that would clutter the output. The golden logs pin them."""
+_CALL_EVENTS = ("RateDrawn", "CallsBilled", "CallThrottled")
+"""The bookkeeping of a rate limit, which `format_call` sums up."""
 _HIDDEN_FIELDS = (
     "principal",
     "digest",
@@ -127,8 +134,12 @@ class Line:
         return tuple((kind, amount_of(kind, text)) for kind, text in kinds)
 
     def take_vector(self) -> Vector:
-        kinds = sorted(key for key in self.settings if is_valid_kind(key))
+        kinds = sorted(key for key in self.settings if _is_kind(key))
         return tuple((kind, amount_of(kind, self.settings.pop(kind))) for kind in kinds)
+
+
+def _is_kind(name: str) -> bool:
+    return is_valid_kind(name) or is_sum_kind(name)
 
 
 def amount_of(kind: str, text: str) -> int:
@@ -215,6 +226,10 @@ def _command(line: Line, labels: Labels) -> Command:
             return _set_queue(line)
         case "unquota":
             return commands.DeleteQuota(line.name)
+        case "limit":
+            return _set_rate_limit(line)
+        case "call":
+            return _acquire_permit(line)
         case "session":
             return commands.OpenSession()
         case "lead":
@@ -263,6 +278,19 @@ def _set_queue(line: Line) -> Command:
         past_weight=int(line.take("past_weight", str(commands.UNCHANGED))),
         reclaim=_RECLAIMS[line.take("reclaim", "leave")],
     )
+
+
+def _set_rate_limit(line: Line) -> Command:
+    amount = int(line.take("per_second"))
+    spec = throttle.LimitSpec((throttle.Rate("requests", amount, period_ms=1000, burst=amount),))
+    return throttle.SetRateLimit(line.name, line.take("scope"), spec)
+
+
+def _acquire_permit(line: Line) -> Command:
+    """Ask for one call. Its permit is named after the agent and the time."""
+    agent = line.take("agent")
+    caller = throttle.Caller(line.name, agent, line.take("type"), commands.MEDIUM)
+    return throttle.AcquirePermit(caller, f"{agent}@{line.at_ms}", (("requests", 1),))
 
 
 def _quota_node(line: Line) -> QuotaNode:
@@ -380,7 +408,7 @@ def _parts(text: str) -> tuple[str, ...]:
 def format_event(event: Event) -> list[str]:
     """Return a line with an event's informative fields, or none for a hidden event."""
     words = [type(event).__name__]
-    if words[0] in _HIDDEN_EVENTS:
+    if words[0] in _HIDDEN_EVENTS + _CALL_EVENTS:
         return []
     for each in fields(event):
         value = getattr(event, each.name)
@@ -412,6 +440,8 @@ def _value(name: str, value: object) -> str:
     match name, value:
         case _, QuotaSpec():
             return _format_spec(value)
+        case _, throttle.LimitSpec(rates):
+            return ",".join(f"{each.dimension}:{each.amount}/{each.period_ms}ms" for each in rates)
         case "state", int(state):
             return events.NODE_STATE_NAMES[state]
         case "backfill", int(backfill):
@@ -443,7 +473,7 @@ def _item(item: object) -> str:
             return f"{kind}:{format_unit_seconds(kind, amount)}/{format_period(period, length_ms)}"
         case Constraint(key, operator, values):
             return ":".join([key, commands.OPERATOR_NAMES[operator], "|".join(values)])
-        case (str(kind), int(amount)) if is_valid_kind(kind):
+        case (str(kind), int(amount)) if _is_kind(kind):
             return f"{kind}:{format_quantity(kind, amount)}"
         case (key, value):
             return f"{key}:{value}"
@@ -457,6 +487,15 @@ def _format_spec(spec: QuotaSpec) -> str:
         if getattr(spec, item.name) != item.default
     ]
     return ";".join(settings)
+
+
+def format_call(outcome: Outcome) -> list[str]:
+    """Return a line that says whether a rate limit admitted a call."""
+    if outcome.status == REJECTED:
+        return format_outcome(outcome)
+    if throttled := throttled_by(outcome):
+        return [f"=> THROTTLED {throttled.reason}: retry after {throttled.retry_after_ms} ms"]
+    return ["=> ADMITTED"]
 
 
 def format_outcome(outcome: Outcome) -> list[str]:

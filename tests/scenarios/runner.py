@@ -8,12 +8,15 @@ from pathlib import Path
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quantities import Vector, format_quantity
+from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.query import views
+from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.harness import Harness
 from tests.core.support.replay_log import replay
 from tests.scenarios.language import (
     Labels,
     Line,
+    format_call,
     format_event,
     format_outcome,
     parse_command,
@@ -40,7 +43,11 @@ class Scenario:
 
     def _apply(self, at_ms: int, lines: list[Line]) -> list[str]:
         labels = self.labels
-        result = self.harness.apply(at_ms, [parse_command(line, labels) for line in lines])
+        envelopes = [parse_command(line, labels) for line in lines]
+        needed = max(required_rules(each.command) for each in envelopes)
+        if needed > self.state.rules_version:  # A leader never proposes such an entry.
+            return [f"=> NEEDS RULES VERSION {needed}"]
+        result = self.harness.apply(at_ms, envelopes)
         for line, outcome in zip(lines, result.outcomes, strict=True):
             if line.verb in ("allocate", "reserve", "session") and outcome.subject:
                 labels.ids[line.name] = outcome.subject
@@ -51,7 +58,9 @@ class Scenario:
             each.allocation_id: each.token for each in self.harness.last_events(Granted)
         }
         output = [text for record in result.events for text in format_event(record.event)]
-        return output + [text for outcome in result.outcomes for text in format_outcome(outcome)]
+        for line, outcome in zip(lines, result.outcomes, strict=True):
+            output += format_call(outcome) if line.verb == "call" else format_outcome(outcome)
+        return output
 
     def _show(self, line: Line) -> str:
         match [line.name, *line.words]:
@@ -93,9 +102,9 @@ def parse_steps(text: str) -> list[tuple[list[str], list[str], list[str]]]:
     return steps
 
 
-def play(text: str) -> str:
+def play(text: str, rules: int = RULES_VERSION) -> str:
     """Return a scenario with its actual output in place of the expected output."""
-    scenario = Scenario()
+    scenario = Scenario(rules=rules)
     blocks = []
     for comments, commands, _ in parse_steps(text):
         block = comments + commands
