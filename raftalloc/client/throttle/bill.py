@@ -24,9 +24,19 @@ LANE: Final = (1 << 64) - 1
 """The mask of the first lane, which counts requests."""
 _SHIFTS: Final = range(0, 64 * len(BILL_FIELDS), 64)
 SIGNS: Final = sum(1 << 63 << shift for shift in _SHIFTS)
-_SPLIT_TOKENS: Final = ~(LANE | LANE << 192)
-_COSTED_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_input_tokens")]
+_INPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("input_tokens")]
+_OUTPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("output_tokens")]
+_UNSPLIT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("tokens")]
+_CACHE_READ_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_read_tokens")]
+_CACHE_WRITE_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_write_tokens")]
+_CACHE_WRITE_1H_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_write_1h_tokens")]
+_COSTED_INPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_input_tokens")]
+_COSTED_OUTPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_output_tokens")]
+_COSTED_CACHE_READ_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_read_tokens")]
+_COSTED_CACHE_WRITE_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_write_tokens")]
+_COSTED_CACHE_WRITE_1H_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_write_1h_tokens")]
 _NANOS_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cost_nanos")]
+_SPLIT_TOKENS: Final = ~(LANE | LANE << _UNSPLIT_SHIFT)
 _COUNTS: Final = (1 << _NANOS_SHIFT) - 1
 _NANOS_PER_MICRO: Final = 1_000
 
@@ -43,8 +53,11 @@ def of_cost(cost: Cost) -> Bill:
     """Convert a limiter's cost, whose `tokens` include its input and output."""
     requests, tokens, inputs, outputs = cost
     if inputs or outputs:
-        return requests | inputs << 64 | outputs << 128 | max(0, tokens - inputs - outputs) << 192
-    return requests | tokens << 192
+        unsplit = max(0, tokens - inputs - outputs)
+        return (
+            requests | inputs << _INPUT_SHIFT | outputs << _OUTPUT_SHIFT | unsplit << _UNSPLIT_SHIFT
+        )
+    return requests | tokens << _UNSPLIT_SHIFT
 
 
 def of_usage(requests: int, usage: object, *, takes_cost: bool = False) -> Bill:
@@ -53,11 +66,24 @@ def of_usage(requests: int, usage: object, *, takes_cost: bool = False) -> Bill:
         raise InvalidRequest(
             "usage", "is not a TokenUsage", "e.g. TokenUsage(input=900, output=40)"
         )
-    cached = usage.cache_read | usage.cache_write << 64 | usage.cache_write_1h << 128
     if takes_cost and usage.cost_nanos is not None:
-        tokens = usage.input | usage.output << 64 | cached << 128
-        return requests | tokens << _COSTED_SHIFT | usage.cost_nanos << _NANOS_SHIFT
-    return requests | usage.input << 64 | usage.output << 128 | cached << 256
+        return (
+            requests
+            | usage.input << _COSTED_INPUT_SHIFT
+            | usage.output << _COSTED_OUTPUT_SHIFT
+            | usage.cache_read << _COSTED_CACHE_READ_SHIFT
+            | usage.cache_write << _COSTED_CACHE_WRITE_SHIFT
+            | usage.cache_write_1h << _COSTED_CACHE_WRITE_1H_SHIFT
+            | usage.cost_nanos << _NANOS_SHIFT
+        )
+    return (
+        requests
+        | usage.input << _INPUT_SHIFT
+        | usage.output << _OUTPUT_SHIFT
+        | usage.cache_read << _CACHE_READ_SHIFT
+        | usage.cache_write << _CACHE_WRITE_SHIFT
+        | usage.cache_write_1h << _CACHE_WRITE_1H_SHIFT
+    )
 
 
 def of_counts(
@@ -89,7 +115,7 @@ def count_tokens(bill: Bill) -> int:
 
 
 def has_cost(bill: Bill) -> bool:
-    return bool(bill >> _COSTED_SHIFT)
+    return bool(bill >> _COSTED_INPUT_SHIFT)
 
 
 def count_margin(bill: Bill) -> int:

@@ -4,7 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.throttle import bill as bills
+from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.state.throttle import meters
@@ -136,3 +138,13 @@ def test_calls_before_the_rules_were_raised_are_not_billed_again():
     client.settle(client.acquire(tokens=200))
     cluster.run(3)
     assert total(cluster) == 200
+
+
+@pytest.mark.parametrize("takes_cost", [False, True])
+def test_usage_is_packed_into_the_fields_of_its_name(takes_cost):
+    counts = {"input": 2, "output": 3, "cache_read": 4, "cache_write": 5, "cache_write_1h": 6}
+    bill = bills.of_usage(1, TokenUsage(**counts, cost_nanos=7), takes_cost=takes_cost)
+    prefix = "costed_" if takes_cost else ""
+    tokens = {f"{prefix}{name}_tokens": count for name, count in counts.items()}
+    expected = throttle_pb2.Bill(requests=1, cost_nanos=7 if takes_cost else 0, **tokens)
+    assert bills.to_proto(bill) == expected
