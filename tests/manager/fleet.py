@@ -56,3 +56,8 @@ async def until_renewed(manager: ResourceManager, agent_id: str) -> None:
         assert [each.id for each in live] == ids, "a lease ended"
         expiries.add(min(each.expires_ms for each in live))
         await asyncio.sleep(0.05)
+
+
+def own_client(manager):
+    """Return the client of a blocking manager's handles and limiters. `manager.client` is a copy of it."""
+    return manager.asynchronous._session().client

@@ -55,6 +55,7 @@ async def allocate_stream(
     requests: AsyncIterable[allocator_pb2.AllocateRequest],
     *,
     timeout: float | None = None,
+    _anchor: object = None,  # Lives as long as the stream; see `Service`.
 ) -> AsyncGenerator[allocator_pb2.AllocateResponse, None]:
     """Yield one response per request, in order, with bounded read-ahead.
 
@@ -88,6 +89,7 @@ async def apply_stream(
     requests: AsyncIterable[allocator_pb2.ApplyRequest],
     *,
     timeout: float | None = None,
+    _anchor: object = None,  # Lives as long as the stream; see `Service`.
 ) -> AsyncGenerator[allocator_pb2.ApplyResponse, None]:
     """Yield one response per columnar request, in order, with `MESSAGES_MAX` in flight."""
     in_flight = _InFlight(caller)

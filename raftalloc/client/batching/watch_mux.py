@@ -63,7 +63,11 @@ class WatchMultiplexer:
         self._streams: list[_SharedStream] = []
 
     async def watch(
-        self, request: events_pb2.WatchRequest, *, timeout: float | None = None
+        self,
+        request: events_pb2.WatchRequest,
+        *,
+        timeout: float | None = None,
+        _anchor: object = None,  # Lives as long as the stream; see `Service`.
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
         """Yield responses with the same guarantees as `rpc.streams.watch`."""
         resume_request = events_pb2.WatchRequest()

@@ -32,6 +32,7 @@ async def watch(
     *,
     timeout: float | None = None,
     first_address: str = "",
+    _anchor: object = None,  # Lives as long as the stream; see `Service`.
 ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
     """Yield deduplicated watch responses until closed or an error is raised.
 

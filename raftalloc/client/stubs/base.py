@@ -27,12 +27,17 @@ def background_delay(deadline_s: float) -> float:
 
 
 class Service:
-    """A stub for the gRPC service named by `path`."""
+    """A stub for the gRPC service named by `path`.
+
+    A manager hands out shallow copies of its stubs, so a stub keeps changing state in objects that they share.
+    """
 
     path = ""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
+        self._anchor: object = None
+        """Keeps a manager's connection open. A method that returns a stream must pass it on."""
 
     def _method(self, name: str) -> str:
         """Return the full method path, such as `/raftalloc.api.v1.Allocator/Allocate`."""

@@ -356,8 +356,14 @@ class EventsService(generated.EventsService):
         """
         watch_request = request or events_pb2.WatchRequest()
         if self._multiplexer is not None:
-            return self._multiplexer.watch(watch_request, timeout=timeout)
-        return watch(self._caller, self._method("Watch"), watch_request, timeout=timeout)
+            return self._multiplexer.watch(watch_request, timeout=timeout, _anchor=self._anchor)
+        return watch(
+            self._caller,
+            self._method("Watch"),
+            watch_request,
+            timeout=timeout,
+            _anchor=self._anchor,
+        )
 
     async def timeline_latest(
         self, request: events_pb2.TimelineRequest, limit: int

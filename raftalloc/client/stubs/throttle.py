@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import copy
 import os
-from functools import cached_property
 from typing import Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.rpc.newer_terms import TermsCheck
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.stubs import generated
 
 _MODEL_RATES_RULES: Final = 5
@@ -18,9 +17,9 @@ _MODEL_RATES_RULES: Final = 5
 class ThrottleService(generated.ThrottleService):
     """Rate limits and circuit breakers. See `Client` for common arguments and errors."""
 
-    @cached_property
-    def _terms(self) -> TermsCheck:
-        return TermsCheck(self._caller)
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self._terms = TermsCheck(caller)
 
     def is_outage(self, waited_s: float) -> bool:
         """Return whether the client's failures explain a reply that is this late."""

@@ -10,7 +10,7 @@ import pytest
 from raftalloc import InvalidRequest, NoLeader, Rejected, ResourceRequest
 from raftalloc.api.v1.allocator_pb2 import ListRequest
 from raftalloc.client.handles import monitor, rebalance
-from tests.manager.fleet import list_allocations, register_fleet, until_pending
+from tests.manager.fleet import list_allocations, own_client, register_fleet, until_pending
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 
@@ -112,7 +112,7 @@ def test_holder_learns_of_preemption_and_end_without_waiting(manager):
 
 
 def test_unconfirmed_lease_is_reported_until_a_renewal_succeeds(manager, monkeypatch):
-    allocator = manager.client.allocator
+    allocator = own_client(manager).allocator
     allocate = allocator.allocate
 
     # On the client only, as if an outage had extended it.
@@ -130,9 +130,11 @@ def test_unconfirmed_lease_is_reported_until_a_renewal_succeeds(manager, monkeyp
 
 
 def test_failed_release_does_not_hide_the_blocks_error(manager, monkeypatch):
-    monkeypatch.setattr(manager.client.allocator, "release", AsyncMock(side_effect=NoLeader()))
+    release = AsyncMock(side_effect=NoLeader())
+    monkeypatch.setattr(own_client(manager).allocator, "release", release)
     with pytest.raises(KeyError), manager.acquire(cpu=1, agent_id="a"):
         raise KeyError
+    release.assert_awaited()
 
 
 def test_close_releases_and_withdraws(run, manager, embedded):

@@ -14,7 +14,7 @@ import pytest
 from raftalloc import AllocationLost, InvalidRequest, Rejected, ResourceRequest
 from raftalloc.client.handles import nesting
 from raftalloc.client.handles.cleanup import build_release_request
-from tests.manager.fleet import list_allocations, register_fleet, until_pending
+from tests.manager.fleet import list_allocations, own_client, register_fleet, until_pending
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 
@@ -148,7 +148,7 @@ class TestWaiting:
 
     @pytest.mark.slow
     def test_live_waiter_queues_again_after_a_lapse(self, manager, monkeypatch):
-        monkeypatch.setattr(manager.client.allocator, "renew_wait", AsyncMock())
+        monkeypatch.setattr(own_client(manager).allocator, "renew_wait", AsyncMock())
 
         async def scenario(other):
             async with self.waiter(other, 0.2) as first:

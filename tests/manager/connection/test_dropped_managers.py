@@ -2,7 +2,9 @@
 
 import asyncio
 import gc
+import inspect
 import threading
+import weakref
 from contextlib import ExitStack, aclosing
 from types import SimpleNamespace
 
@@ -10,7 +12,10 @@ import pytest
 
 from raftalloc import Rejected, ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.api.v1 import events_pb2
+from raftalloc.client.client import Client
+from raftalloc.client.stubs.base import Service
 from raftalloc.manager import backend, lifetime
+from raftalloc.manager.client_views import anchored_view
 from raftalloc.manager.connection import Connection
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
@@ -199,6 +204,30 @@ def test_watch_keeps_the_connection(embedded, connections, run):
         await connections.closed()
 
     run(scenario())
+
+
+def stream_methods():
+    """Find the stubs' plain methods that return a stream. An `async def` refers to its stub anyway."""
+    return [
+        (service_name, name)
+        for service_name, service in vars(Client(["127.0.0.1:1"])).items()
+        if isinstance(service, Service)
+        for name, method in inspect.getmembers(type(service), inspect.isfunction)
+        if not inspect.isasyncgenfunction(method)
+        and method.__annotations__.get("return", "").startswith("Async")
+    ]
+
+
+@pytest.mark.parametrize(("service", "method"), stream_methods())
+def test_unstarted_stream_refers_to_the_anchor(service, method):
+    anchor = set()
+    anchor_ref = weakref.ref(anchor)
+    view = anchored_view(Client(["127.0.0.1:1"]), anchor)
+    stream = getattr(getattr(view, service), method)(None)
+    del anchor, view
+    assert anchor_ref() is not None
+    del stream
+    assert anchor_ref() is None
 
 
 def test_client_is_the_same_object_each_time(observer):

@@ -24,6 +24,7 @@ from raftalloc import (
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.throttle.registry import RECENT_MAX
 from raftalloc.core.state.root import RULES_VERSION
+from tests.manager.fleet import own_client
 
 
 @pytest.fixture(scope="module")
@@ -361,7 +362,9 @@ def test_only_a_limit_with_a_fallback_admits_during_an_outage(manager, name, mon
     manager.set_rate_limit("no_fallback", requests="100/s")
     limiter = manager.rate_limiter(name)
     limiter.acquire()
-    monkeypatch.setattr(manager.client.throttle, "draw", AsyncMock(side_effect=NoLeader("down")))
+    monkeypatch.setattr(
+        own_client(manager).throttle, "draw", AsyncMock(side_effect=NoLeader("down"))
+    )
     assert all(limiter.acquire(timeout=30) for _ in range(5))
     with pytest.raises(Unavailable, match="down"):
         manager.rate_limiter("no_fallback").try_acquire()
