@@ -205,9 +205,7 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
         for path, certificate in certificates
     ]
     columns = ("file", "subject", "addresses", "expires", "remaining", "serial")
-    table = output.table(
-        str(authority.directory), columns, rows, ("expires", "addresses", "serial")
-    )
+    table = output.table(str(authority.directory), columns, rows, ("addresses",))
     if sys.stdout.isatty():
         output.print_table(table)
         return

@@ -165,7 +165,7 @@ def test_explain_names_the_move_that_preempts(cli, work):
 def test_elastic_pool_shows_its_orders(cli, replica):
     cli(BURST)
     text = cli("explain cpu=1 --pool burst", Exit.FAILURE).stdout
-    assert re.search("AWAITING_NODE .* elastic pool burst can add a node", text)
+    assert re.search(r"cause: .*elastic pool burst can add a node.* \(AWAITING_NODE\)", text)
     cli("pool update burst --min 1")
     assert "due to be scaled" in cli("pool show burst").stdout
     scaled = replica.run(replica.client.pools.scale_pool(pools_pb2.ScalePoolRequest(name="burst")))
