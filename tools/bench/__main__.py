@@ -40,6 +40,7 @@ from tools.bench.replayed import recording, replayed
 from tools.bench.replica import (
     catchup,
     commands,
+    disk,
     failover,
     first_minute,
     idle,
@@ -86,6 +87,7 @@ BENCHES: Final[dict[str, Bench]] = {
         idle_polls,
         first_minute,
         memory,
+        disk,
         refusals,
         steady,
         restart,

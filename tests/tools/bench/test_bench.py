@@ -57,7 +57,9 @@ def test_raft_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    heavy_after_first(["quota", "queue", "preemption", "scale", "telemetry", "fleet", "wire"]),
+    heavy_after_first(
+        ["quota", "queue", "preemption", "scale", "telemetry", "fleet", "wire", "disk"]
+    ),
 )
 def test_benchmark_reports_positive_figures(name, run_bench):
     figures = run_bench(name)[name]
