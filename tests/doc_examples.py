@@ -3,7 +3,9 @@
 import re
 from pathlib import Path
 
-CONCEPTS = Path(__file__).parents[1] / "docs/concepts"
+ROOT = Path(__file__).parents[1]
+README = ROOT / "README.md"
+CONCEPTS = ROOT / "docs/concepts"
 
 
 def read(path):
@@ -12,3 +14,10 @@ def read(path):
 
 def code_blocks(path, language):
     return re.findall(rf"```{language}\n(.*?)```", read(path), re.DOTALL)
+
+
+def find_example(path, language, text):
+    """Return the page's only code block that contains `text`."""
+    blocks = [block for block in code_blocks(path, language) if text in block]
+    assert len(blocks) == 1, f"{len(blocks)} {language} examples in {path.name} contain {text!r}"
+    return blocks[0]

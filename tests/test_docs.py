@@ -20,9 +20,8 @@ from raftalloc.core.model import events, quantities
 from scripts.reference import DOCS, ROOT, site
 from scripts.reference.files import generate
 from scripts.reference.pages import walk_commands
-from tests.doc_examples import code_blocks, read
+from tests.doc_examples import README, code_blocks, find_example, read
 
-README = ROOT / "README.md"
 INDEX = DOCS / "index.md"
 PAGES = [README, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 each_page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -117,13 +116,14 @@ def test_python_examples_parse(path):
         ast.parse(block)
 
 
-def test_readme_example_runs(tmp_path):
-    command = [sys.executable, "-W", "error", "-c", code_blocks(README, "python")[1]]
+def test_asyncio_example_gets_a_grant_without_a_cluster(tmp_path):
+    example = find_example(DOCS / "guides/python.md", "python", "except Rejected")
+    command = [sys.executable, "-W", "error", "-c", example]
     result = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
     )
     assert result.returncode == 0, result.stderr
-    assert result.stdout.startswith("granted on ")
+    assert re.fullmatch(r"\S+ 1\n", result.stdout), "expected a node and the first fencing token"
 
 
 @each_page
@@ -170,4 +170,4 @@ def test_changelog_has_the_current_version():
 
 
 def test_readme_warns_about_the_default_role():
-    assert "until the default role" in read(README)
+    assert "`raftalloc auth default-role none`" in read(README)

@@ -24,7 +24,7 @@ from raftalloc import SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.replicas.ports import HOST
 from raftalloc.errors import Forbidden
-from tests.doc_examples import code_blocks, read
+from tests.doc_examples import README, code_blocks, find_example, read
 from tests.integrations.export.servers import PASSWORD, Postgres, running
 from tests.manager.fleet import list_allocations
 from tools.support.forking.programs import RAFTALLOC, python_with
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
 GUIDE = ROOT / "docs/guides/databases.md"
 EXAMPLES = {re.match(r"# (\w+)\.py", code)[1]: code for code in code_blocks(GUIDE, "python")}
-EXAMPLES["readme"] = code_blocks(ROOT / "README.md", "python")[0]
+EXAMPLES["readme"] = find_example(README, "python", "db_connections")
 PYTHON = python_with(
     "raftalloc.client.rpc.transport",
     "raftalloc.manager.managers",

@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -13,20 +14,19 @@ from pathlib import Path
 import pytest
 
 from raftalloc.cli.replicas.ports import HOST
-from tests.doc_examples import code_blocks
+from tests.doc_examples import README, find_example
 from tests.integrations.export.servers import PASSWORD, Postgres, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
-README = Path(__file__).parents[2] / "README.md"
 PROCESSES = 40
 
 
 @pytest.mark.timeout(600)
 def test_server_refuses_no_connection(tmp_path):
-    (commands,) = (block for block in code_blocks(README, "sh") if "node register" in block)
-    (program,) = (block for block in code_blocks(README, "python") if "db_connections" in block)
-    up, register = commands.splitlines()
+    commands = find_example(README, "sh", "node register")
+    up, register = re.findall(r"(?m)^raftalloc (?:up|node register) [^#\n]+", commands)
+    program = find_example(README, "python", "db_connections")
     (tmp_path / "query.py").write_text(program)
     environment = dict(os.environ)
     environment.pop("RAFTALLOC_ENDPOINTS", None)

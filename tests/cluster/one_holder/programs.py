@@ -20,7 +20,7 @@ from raftalloc.config import discovery
 from raftalloc.errors import Forbidden
 from resource_manager import Priority, ResourceManager, ResourceRequest
 from tests.agent.fake_nvml import Card, install
-from tests.doc_examples import code_blocks
+from tests.doc_examples import find_example
 
 ROOT = Path(__file__).parents[3]
 CARDS = [Card("GPU-a"), Card("GPU-b"), Card("GPU-c")]
@@ -51,10 +51,16 @@ async def use(record, allocation):
     )
 
 
-def readme(record, wait):
-    source = code_blocks(ROOT / "README.md", "python")[1]
-    source = source.replace('cpu=1, memory="512Mi"', f"gpu=1, wait={wait}")
-    source = source.replace('print("granted on", held.node_id)', "await use(record, held)")
+def guide(record, wait):
+    """Run the Python guide's first program, which registers this machine."""
+    source = find_example(ROOT / "docs/guides/python.md", "python", "except Rejected")
+    source = source.replace(
+        'cpu=1, agent_id="analyzer_01"', f'gpu=1, agent_id="etl_1", wait={wait}'
+    )
+    source = source.replace(
+        "print(allocation.node_id, allocation.fencing_token)", "await use(record, allocation)"
+    )
+    source = source.replace("print(error.code, error.message, error.remedy)", "raise")
     exec(source, {"use": use, "record": record})
 
 
@@ -80,7 +86,7 @@ async def spec(record, wait):
 
 def tutorial(record, wait):
     """Run the program of Getting Started, which registers nothing, and so fails before `up`."""
-    source, *_ = code_blocks(ROOT / "docs/getting-started.md", "python")
+    source = find_example(ROOT / "docs/getting-started.md", "python", "granted on")
     source = source.replace('cpu=0.5, memory="512Mi"', "gpu=1").replace('"1m"', str(wait))
     source = source.replace('print("granted on", held.node_id)', "asyncio.run(use(record, held))")
     exec(source, {"asyncio": asyncio, "use": use, "record": record})
@@ -135,7 +141,7 @@ def run_futures(manager, record, wait, units, **amounts):
 
 
 HOLDERS = {
-    each.__name__: each for each in (readme, tutorial, database, database_futures, gpu_futures)
+    each.__name__: each for each in (guide, tutorial, database, database_futures, gpu_futures)
 }
 
 

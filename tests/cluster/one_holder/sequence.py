@@ -22,7 +22,7 @@ from tests.cluster.one_holder.jobs import Failure, Job, McpServer, launch
 DIRECTORIES = ("a", "a/src", "b")
 SETTINGS = "config/resource_manager.yaml"
 JOB_WEIGHTS = {
-    "run": 3, "readme": 3, "spec": 2, "mcp": 2, "tutorial": 3, "database": 3, "database_futures": 1, "gpu_futures": 1,
+    "run": 3, "guide": 3, "spec": 2, "mcp": 2, "tutorial": 3, "database": 3, "database_futures": 1, "gpu_futures": 1,
 }  # fmt: skip
 STEP_WEIGHTS = {
     "up": 3, "kill": 2, "restart": 1, "upgrade": 1, "sigterm": 2, "connect": 2, "end": 1, **JOB_WEIGHTS,

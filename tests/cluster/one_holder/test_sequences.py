@@ -26,7 +26,7 @@ def test_holders_never_overlap_and_every_remedy_works(seed, tmp_path, monkeypatc
     with closing(Sequence(tmp_path, seed)) as sequence:
         for _ in range(STEPS):
             sequence.step()
-        sequence.step("readme")
+        sequence.step("guide")
     records = list(tmp_path.glob("*.uses"))
     assert records
     assert find_overlaps(records) == []

@@ -98,6 +98,28 @@ def test_repeated_up_keeps_the_running_replicas(one_replica, raftalloc):
     assert "raftalloc down" in rejected.stderr
 
 
+def test_running_cluster_reports_that_it_keeps_its_size(one_replica, raftalloc):
+    assert "keeps its size of 1" in raftalloc("up", "--detach", "--replicas", "3").stderr
+
+
+@pytest.mark.heavy
+def test_plain_up_resumes_one_replica_with_its_providers(tmp_path, monkeypatch, raftalloc):
+    def ok(line):
+        result = raftalloc(*line.split(), "--json")
+        assert result.exit_code == Exit.OK, result.output
+        return json.loads(result.stdout)
+
+    monkeypatch.chdir(tmp_path)
+    try:
+        ok("up --detach --register --replicas 1 --any-ports")
+        ok("node register postgres --provider db_connections=4")
+        ok("down")
+        assert len(ok("up --detach --register")["replicas"]) == 1
+        ok("submit db_connections=4")
+    finally:
+        raftalloc("down")
+
+
 def test_directory_keeps_its_number_of_replicas(tmp_path, monkeypatch, raftalloc):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "local").mkdir()
