@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, given, settings, strategies
 from raftalloc.cli.replicas import ports
 from raftalloc.config import discovery
 from raftalloc.runtime.memory import gc_paused
+from tests import main_tier
 from tests.cost_report import CostReport
 from tests.isolation import WANTS_NO_COLOR, isolate_environment
 from tests.marks import ALL_VARIABLE, LONG_VARIABLE, WITHOUT_NUMBA, skip_or_fail
@@ -134,7 +135,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep the quick run from importing files that have only slow tests."""
+    """Keep a run from importing files that have only tests of higher tiers."""
+    if main_tier.is_selected(config) and not main_tier.includes(collection_path):
+        return True
     if config.getoption("--all") or not collection_path.match("test_*.py"):
         return None
     return True if _SLOW_FILE.search(collection_path.read_text("utf-8")) else None
@@ -168,6 +171,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if hasattr(config, "workerinput"):
         long = {i.path for i in items if any(map(i.get_closest_marker, ("slow", "cluster")))}
         items.sort(key=lambda item: item.path not in long)
+
+
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
+    if main_tier.is_selected(config):
+        terminalreporter.line(main_tier.HINT)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -94,10 +94,12 @@ def test_lint_or_a_quick_test_fails_before_any_slow_check(run_ci, failing):
     assert not any("--all" in call for call in calls)
 
 
-def test_quick_tests_run_on_the_oldest_python_and_without_root_on_the_newest(run_ci):
+def test_main_tests_run_on_the_oldest_python_and_all_quick_tests_on_the_newest(run_ci):
     _, calls = run_ci()
-    runs = {call.partition(" on ")[2] for call in calls if call.startswith("test --costs")}
-    assert runs == {"Python 3.11.0 as root", "Python 3.14.0 as nobody"}
+    assert {call for call in calls if call.startswith("test --costs")} == {
+        "test --costs=20 on Python 3.11.0 as root",
+        "test --costs=20 tests on Python 3.14.0 as nobody",
+    }
 
 
 def test_slow_tests_run_on_the_python_of_the_image(run_ci):
@@ -118,7 +120,7 @@ def test_wrong_interpreter_fails_the_run(run_ci, version):
     assert code == 1
 
 
-def test_workflow_runs_the_quick_tests_on_every_supported_python():
+def test_workflow_runs_the_main_tests_on_every_supported_python():
     supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     job = WORKFLOW["jobs"]["readme"]
     assert job["strategy"]["matrix"]["python"] == supported
