@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 NAME: Final = "disk"
 GRANTS: Final = 100_000
-GRANTS_QUICK: Final = 500
+GRANTS_QUICK: Final = 3_000  # Enough log entries for a snapshot.
 GRANTS_PER_ENTRY: Final = 5
 PODS: Final = [pod_name(f"t{number % TENANTS}", number) for number in range(500)]
 _NODES: Final = 20
@@ -51,8 +51,10 @@ async def measure(context: Context) -> None:
         await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True)
         data = Path(cluster.config.data_directory(_REPLICA))
         sizes = {
-            "event store": _size_of(data / "events"),
-            "rollups": _size_of(data / "rollups"),
+            "event store": _size_of(data, "events/db/*"),
+            # The other files of a snapshot are hard links to the event store.
+            "state snapshots": _size_of(data, "events/snapshots/*/state"),
+            "rollups": _size_of(data, "rollups/*"),
             "backup": backup.stat().st_size,
         }
     for name, size in sizes.items():
@@ -93,8 +95,8 @@ def _draw_request(rng: random.Random) -> allocator_pb2.AllocateRequest:
     return request
 
 
-def _size_of(directory: Path) -> int:
-    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+def _size_of(directory: Path, pattern: str) -> int:
+    return sum(path.stat().st_size for path in directory.glob(pattern))
 
 
 def relate(figures: Figures) -> None:
