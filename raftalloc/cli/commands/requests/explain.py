@@ -181,7 +181,7 @@ def _print_causes(response: allocator_pb2.ExplainResponse) -> None:
 
 def _print_blocker_sets(response: allocator_pb2.ExplainResponse) -> None:
     for number, blocker_set in enumerate(response.sets, 1):
-        words = " and ".join(blocker.message for blocker in blocker_set.blockers)
+        words = " and ".join(dict.fromkeys(blocker.message for blocker in blocker_set.blockers))
         suffix = _alternative_suffix(blocker_set.blockers[0].alternative)
         output.print_wrapped(
             f"blocker set {number}{suffix}: {words}", note="blocks the request on its own"
@@ -324,10 +324,13 @@ def _print_estimate_error(decision: allocator_pb2.Decision) -> None:
 
 
 def print_blockers(response: allocator_pb2.ExplainResponse) -> None:
-    """Print one sentence for each blocker."""
+    """Print each cause once, with its codes. A full GPU is both NO_CAPACITY and NO_DEVICE."""
+    codes_by_cause: dict[str, list[str]] = {}
     for blocker in response.blockers:
-        suffix = _alternative_suffix(blocker.alternative)
-        output.print_wrapped(f"cause{suffix}: {_describe_blocker(blocker)}", note=blocker.code)
+        cause = f"cause{_alternative_suffix(blocker.alternative)}: {_describe_blocker(blocker)}"
+        codes_by_cause.setdefault(cause, []).append(blocker.code)
+    for cause, codes in codes_by_cause.items():
+        output.print_wrapped(cause, note=", ".join(dict.fromkeys(codes)))
 
 
 def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:

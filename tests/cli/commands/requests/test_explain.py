@@ -220,3 +220,11 @@ def test_nodes_are_counted_only_for_a_request_that_needs_one(cli):
     cli("node register db --provider db_connections=4")
     assert "1 of 1 nodes are feasible" in cli("explain cpu=1").stdout
     assert "node" not in cli("explain db_connections=1").stdout
+
+
+def test_blockers_with_the_same_message_are_one_cause(fake_cluster, raftalloc):
+    message = "the fleet: 1 GPU requested, 0 available"
+    blockers = [{"code": code, "message": message} for code in ("NO_CAPACITY", "NO_DEVICE")]
+    fake_cluster.respond("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, blockers=blockers))
+    printed = raftalloc("explain", "7").stdout.splitlines()
+    assert printed[1:] == [f"cause: {message} (NO_CAPACITY, NO_DEVICE)"]
