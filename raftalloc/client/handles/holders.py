@@ -67,14 +67,14 @@ def _describe_holder(holder: types_pb2.Holder, kind: str, own: str) -> str:
     return f"{name} {own}" if holder.allocations_count == 1 else f"{name} with a grant {own}"
 
 
-def format_age(allocation: types_pb2.Allocation) -> str:
-    """Format the time since the grant, or a dash unless it is held."""
+def format_age(allocation: types_pb2.Allocation, at_ms: int | None = None) -> str:
+    """Format the time from the grant until `at_ms` or now, or a dash unless it is held."""
     if not allocation.granted_ms or allocation.ended_ms:
         return "-"
-    return _format_since(allocation.granted_ms)
+    return _format_since(allocation.granted_ms, at_ms)
 
 
-def _format_since(granted_ms: int) -> str:
-    now_s = int(time.time())  # noqa: TID251 - only for display
+def _format_since(granted_ms: int, at_ms: int | None = None) -> str:
+    now_s = int(time.time()) if at_ms is None else at_ms // 1000  # noqa: TID251 - only for display
     age_s = max(1, now_s - granted_ms // 1000)
     return format_duration(age_s * 1000)

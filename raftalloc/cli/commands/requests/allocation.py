@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, types_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.cards import CardNames, read_card_names
 from raftalloc.cli.commands.requests.tables import allocation_table, print_allocation
@@ -289,8 +290,10 @@ def list_allocations(
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
     cards: CardNames = {}
+    at_ms = request.at_time_ms or None
 
     async def call(client: Client) -> allocator_pb2.ListResponse:
+        nonlocal at_ms
         response = allocator_pb2.ListResponse()
         async for allocation in list_selected(connection, client, request):
             if limit and len(response.allocations) == limit:
@@ -300,14 +303,17 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
         if not connection.as_json:
             moment = {"at_index": request.at_index, "at_time_ms": request.at_time_ms}
             cards.update(await read_card_names(client, response.allocations, **moment))
+            if request.at_index:  # A listing does not state its time.
+                usage = usage_pb2.UtilizationRequest(at_index=request.at_index)
+                at_ms = (await client.usage.utilization(usage)).at_ms
         return response
 
     response = connection.call(call)
 
     def print_text() -> None:
-        is_past = bool(request.at_index or request.at_time_ms)
+        with_age = at_ms is None or sys.stdout.isatty()  # A pipe keeps its set of columns.
         output.print_table(
-            allocation_table(response.allocations, cards, with_age=True, is_past_state=is_past)
+            allocation_table(response.allocations, cards, with_age=with_age, at_ms=at_ms)
         )
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")

@@ -27,16 +27,17 @@ def allocation_table(
     cards: CardNames | None = None,
     *,
     with_age: bool = False,
-    is_past_state: bool = False,
+    at_ms: int | None = None,
 ) -> Table:
-    """Build a table with one row per allocation or pending request."""
+    """Build a table with one row per allocation or pending request.
+
+    `at_ms` is the time of a past state. Ages count up to it.
+    """
     optional = job_columns(allocations)
     if cards is not None and any(allocation.devices for allocation in allocations):
         optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
-    if is_past_state:
-        optional.pop("AGE", None)  # An age counts up to the present.
-    elif with_age:
-        optional["AGE"] = list(map(format_age, allocations))
+    if with_age or "AGE" in optional:
+        optional["AGE"] = [format_age(allocation, at_ms) for allocation in allocations]
     rows = (
         (
             str(allocation.id),
@@ -47,7 +48,7 @@ def allocation_table(
             output.format_amounts(allocation.resources),
             format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            _format_end(allocation, is_past_state=is_past_state),
+            _format_end(allocation, is_past_state=at_ms is not None),
             *(cells[number] for cells in optional.values()),
         )
         for number, allocation in enumerate(allocations)

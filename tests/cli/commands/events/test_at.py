@@ -114,7 +114,11 @@ def test_past_queue_names_the_shortages_of_that_moment(option, cli):
     assert "oracle" not in printed
 
 
-def test_past_allocations_have_no_age(fake_cluster, raftalloc):
-    job = types_pb2.Allocation(id=1, granted_ms=1000, labels={PROJECT_LABEL: "audit"})
+@pytest.mark.parametrize("moment", ["--index 7", "--time 2026-12-01T09:00:00Z"])
+def test_past_allocation_has_its_age_at_that_moment(moment, fake_cluster, raftalloc):
+    at_ms = 1_796_115_600_000
+    job = types_pb2.Allocation(id=1, granted_ms=at_ms - 90_000, labels={PROJECT_LABEL: "audit"})
     fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=[job]))
-    assert "AGE" not in raftalloc("at", "allocations", "--index", "7").stdout.split()
+    fake_cluster.respond("Utilization", usage_pb2.UtilizationResponse(at_ms=at_ms))
+    header, row = raftalloc("at", "allocations", *moment.split()).stdout.splitlines()
+    assert row[header.index(" AGE ") :].strip() == "1m 30s"
