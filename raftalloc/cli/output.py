@@ -17,7 +17,7 @@ import sys
 import time
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from decimal import ROUND_HALF_UP, Decimal
+from decimal import ROUND_HALF_UP, Context, Decimal
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
@@ -55,6 +55,7 @@ PIPE_WIDTH: Final = 200
 """Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
 _TERMINAL_OVERRIDES: Final = ("FORCE_COLOR", "TTY_COMPATIBLE")
 _CENT: Final = Decimal("0.01")
+_TEN_CENTS: Final = Decimal("0.1")
 _ROUNDING_STEPS: Final = ((2 * DAY_MS, HOUR_MS), (10 * MINUTE_MS, MINUTE_MS), (0, SECOND_MS))
 """The shortest distance from now at which a relative time is rounded to each step."""
 
@@ -354,8 +355,10 @@ def format_relative_time(at_ms: int, *, is_past_state: bool = False) -> str:
 
 
 def format_money(exact: str, rounding: str = ROUND_HALF_UP) -> str:
-    """Round a decimal amount to cents in brief output, but never to zero."""
+    """Round a decimal amount to cents in brief output, keeping two significant digits."""
     amount = Decimal(exact)
     if not is_brief() or amount == amount.to_integral_value():
         return exact
-    return "<0.01" if 0 < amount < _CENT else f"{amount.quantize(_CENT, rounding):f}"
+    if abs(amount) < _TEN_CENTS:
+        return f"{Context(prec=2, rounding=rounding).normalize(amount):f}"
+    return f"{amount.quantize(_CENT, rounding):f}"

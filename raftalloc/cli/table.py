@@ -5,7 +5,7 @@ Rich is slow to import and to render, so it lays out only the tables that need w
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -27,6 +27,10 @@ class Table:
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
     optional: Sequence[str] = ()
+
+    def with_all_columns(self) -> Table:
+        """Make every column required, for a command that cannot be repeated with `-o wide`."""
+        return replace(self, optional=())
 
     def plain_lines(self, width: int) -> list[str] | None:
         """Return the header and the rows as Rich would print them, or None if only Rich can."""

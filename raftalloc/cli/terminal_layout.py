@@ -85,7 +85,8 @@ def lay_out(table: Table, width: int, *, keep_all: bool = False) -> Layout:
         widths = _share_width(band, width - len(indent))
         for row, lines in enumerate(rows):
             lines += (indent + line for line in _render_row(band, widths, row) if line)
-    hidden = [column.name for column in columns if table.rows and column not in shown]
+    # A column without a name is a chart, which repeats a number beside it.
+    hidden = [each.name for each in columns if table.rows and each.name and each not in shown]
     return Layout(rows[0], [line for lines in rows[1:] for line in lines], hidden)
 
 
@@ -97,14 +98,16 @@ def _select(columns: Sequence[_Column], optional: Sequence[str], width: int) -> 
     """Return the required columns and the optional ones that fit, trying the most useful first."""
     chosen = [column for column in columns if column.name not in optional]
     by_name = {column.name: column for column in columns}
+    band_count = len(_split_into_bands(chosen, width))
     for column in filter(None, map(by_name.get, optional)):
-        is_most_useful = column.name == optional[0]
-        needed = [
-            each.min_width if is_most_useful else each.readable_width for each in (*chosen, column)
-        ]
-        if _total(needed) <= width:
-            chosen.append(column)
-    return [column for column in columns if column in chosen]
+        tried = [each for each in columns if each in chosen or each is column]
+        if band_count > 1 or column.name == optional[0]:
+            fits = len(_split_into_bands(tried, width)) <= band_count
+        else:
+            fits = _total([each.readable_width for each in tried]) <= width
+        if fits:
+            chosen = tried
+    return chosen
 
 
 def _split_into_bands(columns: Sequence[_Column], width: int) -> list[list[_Column]]:

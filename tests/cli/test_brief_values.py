@@ -29,7 +29,15 @@ def test_past_state_keeps_its_timestamps(brief):
 
 
 @pytest.mark.parametrize(
-    ("exact", "text"), [("499.969622", "499.96"), ("500", "500"), ("0", "0"), ("0.0004", "<0.01")]
+    ("exact", "text"),
+    [
+        ("499.969622", "499.96"),
+        ("500", "500"),
+        ("0", "0"),
+        ("0.000427", "0.00042"),
+        ("0.0149", "0.014"),
+        ("-0.004", "-0.004"),
+    ],
 )
 def test_money_is_rounded_to_cents_but_never_to_zero(brief, exact, text):
     assert output.format_money(exact, ROUND_FLOOR) == text

@@ -83,3 +83,9 @@ def test_value_with_a_space_is_not_broken(word):
 
 def test_remark_moves_to_the_next_line_with_its_word():
     assert wrap("cpu=1/8 gpu=2/4 (set: 8)", 20) == ["cpu=1/8", "gpu=2/4 (set: 8)"]
+
+
+def test_optional_columns_fill_the_lines_of_a_continued_row():
+    row = ("a" * 20, "batch", "b" * 20, "c" * 20)
+    nodes = Table("", ("NODE", "POOL", "USED", "NOTE"), [row], optional=("NOTE", "POOL"))
+    assert lay_out(nodes, 30).hidden == ["NOTE"]

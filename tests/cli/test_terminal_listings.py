@@ -7,6 +7,7 @@ import pytest
 from rich.cells import cell_len
 
 from raftalloc.api.v1.reservations_pb2 import ListReservationsResponse
+from raftalloc.api.v1.throttle_pb2 import ListLimitsResponse
 from raftalloc.cli import output
 
 FLEET = Path(__file__).parents[2] / "examples/compliance/fleet.yaml"
@@ -42,6 +43,7 @@ LISTINGS = (
     "pool list",
     "reservation list",
     "events history",
+    "audit log --limit 5",
     "explain cpu=6 --agent {agent}",
 )
 WITHOUT_TIMES = ("node list", "usage", "pool list")
@@ -119,3 +121,46 @@ def test_reservation_that_needs_attention_is_never_hidden(fake_cluster, terminal
     printed = terminal("reservation list", 120)
     assert [line.split()[0] for line in printed[1:-1]] == ["1", "2", "4"]
     assert "RECURRING, 1 not booked" in printed[1]
+
+
+@pytest.mark.parametrize(
+    ("line", "column"),
+    [
+        (f"submit cpu=1 --agent {LONG_POD}", "TOKEN"),
+        ("quota adjust compliance cost=1 --reason refund", "RENEWS"),
+    ],
+)
+def test_change_need_not_be_repeated_to_see_its_columns(line, column, replica, terminal):
+    set_up(terminal, COMPLIANCE[:1])
+    printed = " ".join(terminal(line, 50))
+    assert column in printed
+    assert "-o wide" not in printed
+
+
+def test_history_says_when_and_why_an_allocation_ended(replica, terminal, cli):
+    cli("node register box cpu=4")
+    cli(f"submit cpu=1 --agent {LONG_POD}")
+    cli(f"allocation release --agent {LONG_POD} --yes")
+    assert re.search(r"\d\d:\d\d:\d\dZ .* RELEASED", " ".join(terminal("events history")))
+
+
+def test_reservation_is_listed_with_its_workflow(replica, terminal):
+    set_up(terminal, COMPLIANCE[:1])
+    assert "nightly" in terminal("reservation list")[1]
+
+
+def test_waiters_of_a_rate_limit_are_never_hidden(fake_cluster, terminal):
+    limit = {
+        "name": "external_apis",
+        "rates": [{"dimension": "requests", "amount": 1000, "period_ms": 60_000}],
+    }
+    status = {"limit": limit, "buckets": [{}], "waiters": 3}
+    fake_cluster.respond("ListLimits", ListLimitsResponse(limits=[status]))
+    assert "WAITING" in terminal("limit list", 66)[0]
+
+
+def test_usage_leaves_out_its_bars_before_it_continues_a_row(replica, terminal):
+    set_up(terminal, COMPLIANCE[:1])
+    printed = terminal("usage", 60)
+    assert printed[0].split() == ["KIND", "SHARE", "USED", "CAPACITY"]
+    assert "`-o wide` also shows RESERVED, AVAILABLE, UNIT" in printed

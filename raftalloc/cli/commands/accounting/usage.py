@@ -433,7 +433,7 @@ def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 0) -> 
         "",
         (*columns, "MEASURED#") if measured else columns,
         rows,
-        (*optional, "MEASURED", "AVAILABLE"),
+        ("", *optional, "MEASURED", "AVAILABLE"),
     )
 
 

@@ -24,7 +24,10 @@ _WIDTH_MAX: Final = 40
 
 
 class RecordPrinter:
-    """Prints pages of records in one format. The first page sets a table's column widths."""
+    """Prints pages of records in one format.
+
+    In a pipe, the first page sets a table's column widths. A terminal gets a table for each page.
+    """
 
     def __init__(self, form: str) -> None:
         self.count = 0
@@ -43,6 +46,8 @@ class RecordPrinter:
                 self._has_header = True
                 self._csv.writerow(CSV_COLUMNS)
             self._csv.writerows(record.to_csv_row() for record in records)
+        elif records and sys.stdout.isatty():
+            output.print_table(output.table("", _HEADINGS, map(_cells, records)))
         elif records:
             self._print_rows([_cells(record) for record in records])
         sys.stdout.flush()

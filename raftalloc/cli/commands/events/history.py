@@ -26,7 +26,7 @@ _PAGE_ROWS: Final = 1_000
 _TABLE_COLUMNS: Final = (
     "ID#", "AGENT", "WORKFLOW", "RESOURCES", "NODE", "WAITED#", "GRANTED", "HELD#", "END REASON",
 )  # fmt: skip
-_OPTIONAL_COLUMNS: Final = ("GRANTED", "HELD", "END REASON", "WAITED", "NODE", "WORKFLOW")
+_OPTIONAL_COLUMNS: Final = ("WAITED", "NODE", "WORKFLOW")
 CSV_COLUMNS: Final = (
     "allocation_id", "agent_id", "agent_type", "workflow_id", "node_id", "resources", "waited_ms",
     "granted", "ended", "end_reason", "index", "from", "to", "complete_from", "preempted",
@@ -122,7 +122,7 @@ def _print_table(response: events_pb2.HistoryResponse) -> None:
             output.format_amounts(row.resources),
             row.node_id or "-",
             output.format_duration(row.waited_ms),
-            output.format_relative_time(row.granted_ms),
+            output.format_brief_time(row.granted_ms),
             output.format_duration(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
             f"{row.end_reason} (preempted)"
             if row.preempted and row.end_reason != "PREEMPTED"

@@ -50,7 +50,8 @@ def migrate(
     response = connection.call(lambda client: client.allocator.migrate(request))
 
     def print_text() -> None:
-        output.print_table(allocation_table((response.allocation, response.replacement)))
+        table = allocation_table((response.allocation, response.replacement))
+        output.print_table(table.with_all_columns())
         until = output.format_time(response.allocation.migrate_ms)
         note = f"ends {until}" if response.allocation.migrate_ms else "ends when released"
         output.print_line(f"{allocation_id} is migrating to {response.replacement.id}", note=note)

@@ -71,7 +71,8 @@ def _print_plan(proposed: Plan) -> None:
     ]
     columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "RESOURCES", "APPLIED")
     if rows:
-        output.print_table(output.table("", columns, rows, ("RESOURCES",)))
+        table = output.table("", columns, rows, ("RESOURCES",))
+        output.print_table(table.with_all_columns() if outcomes else table)
     before = proposed.before / _MILLIONTHS_PER_PERCENT
     after = proposed.after / _MILLIONTHS_PER_PERCENT
     moves = output.pluralize(len(rows), "move")

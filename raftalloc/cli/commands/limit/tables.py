@@ -44,7 +44,9 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
         for setting, available, size, held in _levels(status)
     )
     columns = ("NAME", "SCOPE", "RATE", "AVAILABLE#", "HELD#", "WAITING#", "STATE")
-    output.print_table(output.table("", columns, rows, ("AVAILABLE", "WAITING", "HELD")))
+    has_waiters = any(status.waiters for status in statuses)
+    optional = ("AVAILABLE", "HELD") if has_waiters else ("AVAILABLE", "WAITING", "HELD")
+    output.print_table(output.table("", columns, rows, optional))
 
 
 def print_limit(status: throttle_pb2.RateLimitStatus) -> None:

@@ -426,7 +426,7 @@ def adjust_spending(
     connection.call(lambda client: client.quotas.adjust_spending(request))
     read = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
     response = connection.call(lambda client: client.quotas.get_quota_usage(read))
-    connection.show(response, lambda: tables.print_budgets([response.quota]))
+    connection.show(response, lambda: tables.print_budgets([response.quota], all_columns=True))
 
 
 @app.command("delete")

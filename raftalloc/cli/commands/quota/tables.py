@@ -204,7 +204,12 @@ def _agent_rows(depth: int, agent: quotas_pb2.AgentUsage) -> Iterator[tuple[str,
         name = count = ""
 
 
-def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage], *, is_past_state: bool = False) -> None:
+def print_budgets(
+    quotas: Sequence[quotas_pb2.QuotaUsage],
+    *,
+    is_past_state: bool = False,
+    all_columns: bool = False,
+) -> None:
     """Print the budgets and delegations of the quotas, if any."""
     format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     rows = [
@@ -228,7 +233,7 @@ def print_budgets(quotas: Sequence[quotas_pb2.QuotaUsage], *, is_past_state: boo
         if table.rows:
             if output.is_brief():
                 output.print_line("")
-            output.print_table(table)
+            output.print_table(table.with_all_columns() if all_columns else table)
     for quota in quotas:
         if hidden := quota.workflows_count - len(
             {each.workflow for each in quota.workflow_budgets}

@@ -196,7 +196,7 @@ async def _fetch_grants(
 
 def _print_result(result: allocator_pb2.AllocateResponse) -> None:
     if result.granted.allocations:
-        output.print_table(allocation_table(result.granted.allocations))
+        output.print_table(allocation_table(result.granted.allocations).with_all_columns())
         first = result.granted.allocations[0]
         if result.granted.imposed_end_ms:
             output.print_wrapped("", note=describe_imposed_end(result.granted.imposed_end_ms))

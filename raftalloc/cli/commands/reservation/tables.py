@@ -57,7 +57,7 @@ def reservation_table(reservations: Iterable[Reservation], *, is_past_state: boo
     )
     notes = "NOTES" if output.is_brief() else ""
     columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION", notes)
-    return output.table("", columns, rows, ("DURATION", "NODE", "WORKFLOW", "NOTES"))
+    return output.table("", columns, rows, ("WORKFLOW", "DURATION", "NODE", "NOTES"))
 
 
 def print_reservation(reservation: Reservation) -> None:
