@@ -7,6 +7,7 @@ them to minimal sets and finds the smallest change. `server.convert.explain` wor
     preemption        for `explain`: what preemption does for it, or why it cannot help
     releases          for `blockers`: what must end so that a gang or a long request fits
     rivals            the pending requests that would take what a change provides
+    quota_waiters     for `rivals`: the requests that their quota keeps from using a change
     share_lead        for `rivals`: whether the request keeps the smaller share after a release
     startable         for `rivals`: how many pending members a change could start
     migration         where an allocation would move, or why it cannot

@@ -513,11 +513,12 @@ def _blocking_filters(
     if state.fleet.row(UNPLACED) >= 0 and counts["state"] and len(nodes) > 1:
         counts["state"] -= 1  # Its cordon blocks nothing.
     eligible = eligible_nodes(state, demand)
+    lacks_gpus = False
     for name, passes in filter_masks(state, FreeCapacity(state), demand, allowed_nodes):
+        if name == "capacity.gpu":
+            lacks_gpus = not passes[nodes].any()
         # The device filter is redundant if no node has enough free GPU capacity.
-        redundant = (
-            name == "device" and not any(demand.cards) and counts["capacity.gpu"] == len(nodes)
-        )
+        redundant = name == "device" and not any(demand.cards) and lacks_gpus
         if not counts[name] and not redundant and not passes[nodes].any():
             counts[name] = len(nodes)
         is_shortage = name.startswith("capacity.") or (name == "device" and any(demand.cards))

@@ -28,6 +28,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
 from raftalloc.core.query.explanation.explain import PROMISED
+from raftalloc.core.query.explanation.quota_waiters import QuotaWaiters
 from raftalloc.core.query.explanation.share_lead import ShareLead
 from raftalloc.core.query.explanation.startable import obtainable_amounts
 from raftalloc.core.query.holders import offering_providers
@@ -50,7 +51,7 @@ NAMED_MAX: Final = 5
 FAMILIES_MAX: Final = 64
 """Bucket families whose nodes and providers are checked. The others count as rivals."""
 COMPARED_MAX: Final = 64
-"""Buckets whose shares after a release are checked. The others count as able to overtake."""
+"""Buckets whose quotas, or shares after a release, are checked. The others count as rivals."""
 WAITS: Final = "migrations and reservations"
 """The subject of an `AHEAD` change that counts these, and not requests."""
 
@@ -129,6 +130,8 @@ class _Contest:
         on_providers = self._shares_providers()
         others = self._by_request(on_providers | self._shares_nodes(among=~on_providers))
         others &= ~is_rival & (ids != request_id)
+        if others.any():
+            others &= ~self._by_request(self._waits_for_own_quota(self._by_bucket(others)))
         # Planning starts is slow on a large fleet, so do it only if it can add a rival.
         if others.any() and (self._fleet_changes or self._depends_on_plans(ids[is_rival])):
             is_rival |= others
@@ -200,6 +203,15 @@ class _Contest:
                         head = self._head(position)
                         shares[position] = agent.owns(state, head.agent_id, head.agent_type)
                 found |= shares
+        return found
+
+    def _waits_for_own_quota(self, among: Mask) -> Mask:
+        """Select the buckets that a quota keeps from using the change."""
+        state = self._state
+        found = np.zeros(len(self._slots), np.bool_)
+        waiters = QuotaWaiters(state, self._changes)
+        for position in work.counted(np.flatnonzero(among)[:COMPARED_MAX].tolist(), 20):
+            found[position] = waiters.stays_blocked(self._slots.item(position))
         return found
 
     @cached_property

@@ -96,6 +96,13 @@ def test_every_kind_that_the_usable_nodes_lack_is_a_blocker():
     assert [each.kind for each in found.blockers if each.code == "NO_CAPACITY"] == ["cpu", "gpu"]
 
 
+def test_busy_gpu_is_one_blocker_beside_a_node_that_another_filter_excludes():
+    harness = Harness(node("east", ("T4",), attributes=IN_EAST), allocate(gpu=1000))
+    harness.submit(node("west", cpu=1000))
+    found = for_pending(harness.state, queue(harness, gpu=1000, constraints=EAST), 0)
+    assert [each.code for each in found.blockers if each.kind == "gpu"] == ["NO_CAPACITY"]
+
+
 def test_unknown_kind_of_a_role_is_a_blocker_beside_a_gpu_size():
     harness = Harness(node("n", ("T4",), cpu=1000, attributes=(("gpu.memory_gb", "16"),)))
     terms = PlacementSpec(gpu_memory_mib=1024, roles=(GangRole(1, (("slot", 2000),)),))

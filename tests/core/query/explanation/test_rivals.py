@@ -2,11 +2,12 @@
 
 import pytest
 
+from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.explanation.rivals import add_rivals
-from tests.core.support.commands import allocate, node, provider, quota, reserve
+from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
 from tests.core.support.harness import Harness
 
 DAY_MS = 86_400_000
@@ -56,3 +57,54 @@ def test_work_on_another_provider_does_not_count_as_overtaking():
     assert [each.code for each in explain_pending(harness.state, waiter).blockers] == [
         "NO_PROVIDER"
     ]
+
+
+def named_rivals(harness, request_id):
+    state = harness.state
+    queued = state.queue.requests[request_id].queued
+    changes = add_rivals(state, queued, find_blocker_sets(state, queued)).changes
+    return [each for change in changes for each in change.request_ids]
+
+
+def full_nodes(limit, priority=MEDIUM):
+    """Fill a small node by `acme` (allocation 1), which is at its limit, and a large one by `etl` (2)."""
+    harness = Harness(node("small", cpu=2000), limit, allocate("acme", cpu=2000, priority=priority))
+    harness.submit(node("large", cpu=8000), allocate("etl", cpu=8000, priority=HIGH))
+    return harness
+
+
+@pytest.mark.parametrize("priority", [MEDIUM, HIGH])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        quota("acme", cpu=2000),
+        quota_with("acme", allocations_max=1),
+        quota_with("acme", agent_limits=(("cpu", 2000),)),
+    ],
+    ids=["limit", "allocations", "per agent"],
+)
+def test_request_that_waits_only_for_its_quota_is_no_rival(limit, priority):
+    harness = full_nodes(limit)
+    harness.submit(job("acme", priority=priority))
+    waiter = harness.submit(allocate("b", cpu=8000, wait_ms=DAY_MS)).subject
+    assert named_rivals(harness, waiter) == []
+    harness.release(2)
+    assert waiter not in harness.state.queue.requests
+
+
+def test_request_is_a_rival_if_the_release_may_free_its_quota():
+    harness = Harness(node("n", cpu=8000), quota("acme", cpu=4000))
+    harness.submit(allocate("acme", cpu=4000), allocate("etl", cpu=4000))
+    rival = harness.submit(job("acme")).subject
+    waiter = harness.submit(allocate("b", cpu=4000, wait_ms=DAY_MS)).subject
+    assert named_rivals(harness, waiter) == [rival]
+    harness.release(1)
+    assert waiter in harness.state.queue.requests
+
+
+def test_request_is_a_rival_if_it_may_preempt_for_its_quota():
+    harness = full_nodes(quota("acme", cpu=2000), priority=LOW)
+    harness.submit(SetQueue(preemption=LOWER_PRIORITY))
+    rival = harness.submit(job("acme", priority=HIGH)).subject
+    waiter = harness.submit(allocate("b", cpu=8000, wait_ms=DAY_MS)).subject
+    assert named_rivals(harness, waiter) == [rival]
