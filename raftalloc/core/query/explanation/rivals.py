@@ -142,16 +142,17 @@ class _Contest:
             return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
         is_ahead = listing.ahead_of(state, request_id)
         is_ahead |= np.isin(ids, list(state.planned_starts.claims))
-        overtakes = self._gains_rank(leaving=is_rival & is_ahead)
+        staying = self._by_bucket(is_ahead & ~is_rival)
+        overtakes = self._gains_rank(leaving=is_rival & is_ahead, staying=staying)
         later = overtakes & self._by_bucket(is_rival & ~is_ahead)
-        overtakes &= ~self._stays_behind(later, ahead=self._by_bucket(is_ahead & ~is_rival))
+        overtakes &= ~self._stays_behind(later, ahead=staying)
         frees_plans = (
             state.planned_starts.by_id
             and (is_rival & (is_ahead | self._by_request(overtakes))).any()
         )
         if frees_plans or self._takes_several_steps():
             overtakes |= ~self._needs_as_much()
-        if (is_ahead & ~is_rival).any():
+        if staying.any():
             overtakes |= self._backfills_first()
         is_later = ~is_ahead & self._by_request(overtakes)
         return np.sort(ids[is_rival & is_ahead]), np.sort(ids[is_rival & is_later])
@@ -406,8 +407,11 @@ class _Contest:
         found: Mask = is_shorter & (buckets.priority[self._slots] >= self._queued.priority)
         return found & (self._state.queue.settings.order != FIFO)
 
-    def _gains_rank(self, leaving: Mask) -> Mask:
-        """Select the buckets whose fair share may fall below the request's, as the requests `leaving` go."""
+    def _gains_rank(self, leaving: Mask, staying: Mask) -> Mask:
+        """Select the buckets whose fair share may fall below the request's.
+
+        The requests `leaving` go, and the buckets `staying` remain ahead of it.
+        """
         state = self._state
         quotas = self._state.quotas
         types = self._buckets.agent_type
@@ -421,6 +425,11 @@ class _Contest:
         if any(each.what != FREE for each in self._fleet_changes):
             return peers  # New capacity changes every share.
         top = (quotas.row(ROOT), quotas.row(DEFAULT))
+        own_chain = quotas.chain(quotas.charged_row(self._queued.agent_type))
+        is_own_team = self._under_quotas([row for row in own_chain if row not in top])
+        is_own_team |= types[self._slots] == types[own]
+        if self._fleet_changes and (is_own_team & staying).any():
+            return peers  # The release may start that work first, which raises the team's share.
         teams = [row for row in self._left_uncontested(leaving) if row not in top]
         for change in work.counted(self._fleet_changes):
             holders = allocations_on(state, state.fleet.row(change.subject))

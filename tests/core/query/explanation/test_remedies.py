@@ -292,6 +292,7 @@ SEEDS_BY_SIDE_EFFECT = {
     "freed_before_a_draw": 1263,
     "uncontested_in_own_group": 1392,
     "shorter_backfill": 1726,
+    "own_team_starts_first": 700067,
 }
 
 
