@@ -446,12 +446,11 @@ def _describe_shortage(record: records.Blocker, subject: str) -> str:
         return f"{subject}: {record.requested} needed, {record.available} available"
     requested = format_quantity(record.kind, record.requested)
     available = format_quantity(record.kind, record.available)
+    amount = describe_quantity(record.kind, requested)
     if record.available >= record.requested:  # This kind ruled out only some nodes.
         return (
-            f"{requested} of {record.kind} requested, more than some nodes have; "
-            f"the most on one node is {available}"
+            f"{amount} requested, which some nodes lack; the most free on one node is {available}"
         )
-    amount = describe_quantity(record.kind, requested)
     return f"{subject}: {amount} requested, {available} available"
 
 

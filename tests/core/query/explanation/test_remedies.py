@@ -96,6 +96,16 @@ def test_every_kind_that_the_usable_nodes_lack_is_a_blocker():
     assert [each.kind for each in found.blockers if each.code == "NO_CAPACITY"] == ["cpu", "gpu"]
 
 
+def test_kinds_that_are_free_on_different_nodes_are_named_with_their_units():
+    harness = Harness(node("cores", cpu=2000, memory=1024), node("ram", cpu=1000, memory=4096))
+    harness.submit(node("both", cpu=2000, memory=4096), allocate(cpu=2000, memory=4096))
+    found = for_pending(harness.state, queue(harness, cpu=2000, memory=4096), 0)
+    assert [each.message for each in found.blockers] == [
+        "2 cores requested, which some nodes lack; the most free on one node is 2",
+        "4 GB of memory requested, which some nodes lack; the most free on one node is 4",
+    ]
+
+
 def test_busy_gpu_is_one_blocker_beside_a_node_that_another_filter_excludes():
     harness = Harness(node("east", ("T4",), attributes=IN_EAST), allocate(gpu=1000))
     harness.submit(node("west", cpu=1000))
