@@ -1,6 +1,7 @@
 """Listings of a real replica fit pseudo-terminals of 80 and 120 columns."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,7 @@ TUTORIAL = (
 )
 LONG_POD = "policy_analyzer-summarize-regulations-eu-west-7d9f8b6c5-x2k4p"
 COMPLIANCE = (
-    f"apply --all --yes -f {FLEET}",
+    f"apply --all --yes -f {shlex.quote(str(FLEET))}",
     "submit db_connections.postgresql=10 cpu=2 memory=4 --agent data_processor_01 --workflow load",
     "submit db_connections.postgresql=10 --agent compliance_auditor_01 --duration 2h",
     f"submit cpu=4 memory=8 api_quota.openai=2 --agent {LONG_POD} --duration 1h",
