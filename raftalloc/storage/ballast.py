@@ -121,9 +121,8 @@ class BallastKeeper:
         count = min(FILL_STEP_BYTES, self._unfilled_bytes)
         self._unfilled_bytes -= count
         try:
-            self._ballast.fill(self._unfilled_bytes, count)
-        except FileNotFoundError:
-            pass  # A store has just released the file.
+            with suppress(FileNotFoundError):  # A store has just released the file.
+                self._ballast.fill(self._unfilled_bytes, count)
         except OSError as error:
             # Under a disk quota, every further attempt would take the last space again.
             self._create_at = float("inf")

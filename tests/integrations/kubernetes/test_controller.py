@@ -30,7 +30,8 @@ def test_a_job_waits_for_api_quota_and_is_then_bound(site):
     (name,) = eventually(lambda: site.pods().keys() - {"first"})
     site.await_event(name, "Queued")
     described = site.plane.run("kubectl", "describe", "pod", "-n", site.namespace, name)
-    assert re.search(r"Queued .* raftalloc .*api_quota.llm.*position 1 ", described), described
+    shortage = "60 requests/min requested, 20 available on llm"
+    assert re.search(rf"Queued .* raftalloc +{shortage}.*position 1 ", described), described
     assert site.is_gated(name)
 
     site.set_phase("first", "Succeeded")
