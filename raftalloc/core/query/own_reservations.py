@@ -55,11 +55,18 @@ def _would_start(state: State, queued: Queued, reservation_id: int) -> bool:
     if not isinstance(compile_request(state, draw), Demand):
         return False
     draw = named_draws.mark_fleet_need(state, draw)
-    plan = predict_named(state, draw, cancelled_id=queued.request_id)
+    # The next request in its bucket takes its place, and may get a plan ahead of the draw.
+    cancelled_id = 0 if _has_successor(state, queued) else queued.request_id
+    plan = predict_named(state, draw, cancelled_id=cancelled_id)
     if isinstance(plan, Rejection):
         return False
     frees_a_plan = queued.request_id in state.planned_starts.by_id
-    return not (frees_a_plan and _has_rival(state, queued.request_id, draw, plan))
+    return not (frees_a_plan and _has_rival(state, cancelled_id, draw, plan))
+
+
+def _has_successor(state: State, queued: Queued) -> bool:
+    pending = state.queue.requests.get(queued.request_id)
+    return pending is not None and len(state.queue.buckets.at(pending.slot).requests) > 1
 
 
 def _has_rival(state: State, cancelled_id: int, draw: Queued, plan: DrawPlan) -> bool:
@@ -75,7 +82,7 @@ def _has_rival(state: State, cancelled_id: int, draw: Queued, plan: DrawPlan) ->
     may_start = np.zeros(len(slots), np.bool_)
     for (kind, row), count in work.counted(members.items(), 10 + len(slots) // 100):
         free = state.fleet.matrix.free.item(row, kind)
-        needs = buckets.needs(slots, [kind])[:, 0]
+        needs = buckets.needs(slots, [kind])[:, 0] * buckets.members[slots]
         exceeds_rest = needs > free - count * amounts[kind]
         conflicts |= exceeds_rest
         may_start |= exceeds_rest & (needs <= free)

@@ -19,7 +19,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import FIFO
-from raftalloc.core.model.events import Promised, Queued
+from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import GPU, NODE
 from raftalloc.core.model.records import AHEAD, FREE, OVERTAKING, BlockerSets, Change
 from raftalloc.core.placement.demand import Demand
@@ -27,20 +27,20 @@ from raftalloc.core.placement.filters import feasible_nodes, matching_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
+from raftalloc.core.query.explanation import reranking
 from raftalloc.core.query.explanation.explain import PROMISED
+from raftalloc.core.query.explanation.plans_ahead import depends_on_plans
 from raftalloc.core.query.explanation.quota_waiters import QuotaWaiters
 from raftalloc.core.query.explanation.share_lead import ShareLead
 from raftalloc.core.query.explanation.startable import obtainable_amounts
 from raftalloc.core.query.holders import offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
-from raftalloc.core.scheduler.backfill import planning
-from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import listing
 from raftalloc.core.scheduler.order.classes import outranks_wait, slot_classes
 from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
+from raftalloc.core.scheduler.reservations import imposed_end
 from raftalloc.core.state.queue.pending import OVERDUE
-from raftalloc.core.state.queue.plans import build_planned_start
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.reservations.bookings import peak_amount
@@ -126,18 +126,20 @@ class _Contest:
         state = self._state
         request_id = self._queued.request_id
         ids = state.queue.columns.fields().request_id
-        is_rival = self._by_request(self._shares_quota()) & (ids != request_id)
+        on_quotas = self._shares_quota()
+        is_rival = self._by_request(on_quotas) & (ids != request_id)
         on_providers = self._shares_providers()
         others = self._by_request(on_providers | self._shares_nodes(among=~on_providers))
         others &= ~is_rival & (ids != request_id)
         if others.any():
             others &= ~self._by_request(self._waits_for_own_quota(self._by_bucket(others)))
         # Planning starts is slow on a large fleet, so do it only if it can add a rival.
-        if others.any() and (self._fleet_changes or self._depends_on_plans(ids[is_rival])):
+        if others.any() and (
+            self._fleet_changes
+            or depends_on_plans(state, self._queued, self._demand, self._changes, ids[is_rival])
+        ):
             is_rival |= others
-        is_resubmitted = any(
-            each.what in (records.FEWER, records.SHORTER) for each in self._changes
-        )
+        is_resubmitted = any(each.what in records.REQUEST_CHANGES for each in self._changes)
         if is_resubmitted or request_id not in state.queue.requests:
             return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
         is_ahead = listing.ahead_of(state, request_id)
@@ -151,7 +153,7 @@ class _Contest:
             and (is_rival & (is_ahead | self._by_request(overtakes))).any()
         )
         if frees_plans or self._takes_several_steps():
-            overtakes |= ~self._needs_as_much()
+            overtakes |= ~self._needs_as_much(on_quotas)
         if staying.any():
             overtakes |= self._backfills_first()
         is_later = ~is_ahead & self._by_request(overtakes)
@@ -278,7 +280,8 @@ class _Contest:
             slots = self._slots[is_family]
             most = waiting = int(self._waiting[is_family].sum())
             may_hold = bool(is_old[slots].any())
-            for column, amount in obtainable_amounts(state, head, self._changes, may_hold=may_hold):
+            amounts = obtainable_amounts(state, head, slots, self._changes, may_hold=may_hold)
+            for column, amount in amounts:
                 if least := int(self._buckets.needs(slots, [column]).min()):
                     most = min(most, amount // least)
             # A plan keeps capacity for a request that cannot start yet.
@@ -301,7 +304,16 @@ class _Contest:
                 return found
             if change.subject and fleet.is_node[row := fleet.row(change.subject)]:
                 nodes[row] = is_changed = True
-        if not is_changed and self._has_room_for_all(nodes, found):
+        if columns and self._needs_imposed_end(nodes):
+            # To a plan, the request has no end. So any plan on its node blocks it, whatever the kinds.
+            kinds = state.kinds
+            node_kinds = [
+                each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE
+            ]
+            found = among & (
+                self._is_opaque | self._buckets.needs(self._slots, node_kinds).any(axis=1)
+            )
+        elif not is_changed and self._has_room_for_all(nodes, found):
             return np.zeros_like(found)
         for head, is_family in self._families(found):
             other = feasibility.compile_pending(state, head)
@@ -311,6 +323,17 @@ class _Contest:
             if not usable.any():
                 found &= ~is_family
         return found
+
+    def _needs_imposed_end(self, nodes: Mask) -> bool:
+        """Return whether a reservation may end the request on each of `nodes`."""
+        state = self._state
+        if not imposed_end.applies(state, self._queued):
+            return False
+        is_ended = np.zeros_like(nodes)
+        for column, amount in self._demand.node_parts:
+            unbooked = self._unbooked[:, column]
+            is_ended |= unbooked < state.fleet.matrix.free[:, column].clip(max=amount)
+        return bool(nodes.any() and is_ended[nodes].all())
 
     def _has_room_for_all(self, nodes: Mask, others: Mask) -> bool:
         """Return whether the request fits, wherever the members of the buckets `others` are placed."""
@@ -335,36 +358,6 @@ class _Contest:
             to_fill[free[:, column] < self._state.fleet.matrix.free[:, column]] = 0
         return bool(is_ample.any() or to_fill.sum() > members)
 
-    def _depends_on_plans(self, leaving: Column) -> bool:
-        """Return whether planned starts block the request, or change when `leaving` do."""
-        state = self._state
-        queued = self._queued
-        members = self._members
-        for change in self._changes:
-            if change.what == records.FEWER:
-                members -= change.amount
-            elif change.what == records.SHORTER:
-                queued = replace(queued, duration_ms=change.amount)
-        if queued is not self._queued or members < self._members:
-            if queued.request_id in state.planned_starts.by_id:
-                return True  # Cancelling it frees what its plan kept from the others.
-            terms = replace(queued.terms, gang_min=0)
-            queued = replace(queued, request_id=state.next_id, count=members, terms=terms)
-        plans = [
-            each
-            for each in planning.plan_all_lanes_ahead(state, queued)
-            if isinstance(each, Promised)
-        ]
-        owners = [*state.planned_starts.by_id, *(each.request_id for each in plans)]
-        if not owners:
-            return False
-        capacity = FreeCapacity(state)
-        extra = tuple(map(build_planned_start, plans))
-        capacity.planned_starts = ProtectedStarts(state, queued, extra)
-        end_ms = feasibility.end_time_ms(state, queued)
-        fits = feasibility.place_members(state, capacity, queued, self._demand, end_ms, members)
-        return not fits or bool(np.isin(owners, leaving).any())
-
     # Overtaking
 
     def _takes_several_steps(self) -> bool:
@@ -383,8 +376,11 @@ class _Contest:
                 return True
         return False
 
-    def _needs_as_much(self) -> Mask:
-        """Select the buckets that cannot use the change any sooner than the request can."""
+    def _needs_as_much(self, on_quotas: Mask) -> Mask:
+        """Select the buckets that cannot use the change any sooner than the request can.
+
+        Those `on_quotas` may also take the request's quota while they run on another supplier.
+        """
         state = self._state
         buckets = self._buckets
         own = state.queue.requests[self._queued.request_id].slot
@@ -394,8 +390,10 @@ class _Contest:
             found &= buckets.shortest_ms[self._slots] >= longest
         subjects = dict.fromkeys(each.subject for each in self._changes)
         is_one_supplier = len(subjects) == 1 and self._fleet_changes and not any(self._demand.cards)
+        is_same_family = buckets.family[self._slots] == buckets.family[own]
         if self._members > 1 or not is_one_supplier or self._demand.provider_parts:
-            found &= buckets.family[self._slots] == buckets.family[own]
+            found &= is_same_family
+        found &= is_same_family | ~on_quotas
         for column, amount in self._demand.parts:
             found &= self._needs[column] >= amount
         return found
@@ -419,23 +417,28 @@ class _Contest:
             return np.zeros(len(self._slots), np.bool_)
         own = state.queue.requests[self._queued.request_id].slot
         classes = slot_classes(state)
+        is_same_class: Mask = (classes == classes[own])[self._slots]
+        reordered = is_same_class & reranking.may_reorder(
+            state, self._queued, self._slots, self._changes
+        )
+        is_other = reranking.has_other_share(state, self._slots, own)
         # Agents of one type compete too, if they take turns.
-        is_other = (types != types[own]) | (len(state.queue.turns.waiting) > 1)
-        peers: Mask = ((classes == classes[own]) & is_other)[self._slots]
+        peers = is_same_class & (is_other | (len(state.queue.turns.waiting) > 1))
         if any(each.what != FREE for each in self._fleet_changes):
-            return peers  # New capacity changes every share.
+            return peers | reordered  # New capacity changes every share.
         top = (quotas.row(ROOT), quotas.row(DEFAULT))
         own_chain = quotas.chain(quotas.charged_row(self._queued.agent_type))
         is_own_team = self._under_quotas([row for row in own_chain if row not in top])
         is_own_team |= types[self._slots] == types[own]
         if self._fleet_changes and (is_own_team & staying).any():
-            return peers  # The release may start that work first, which raises the team's share.
+            # The release may start that work first, which raises the team's share.
+            return peers | reordered
         teams = [row for row in self._left_uncontested(leaving) if row not in top]
         for change in work.counted(self._fleet_changes):
             holders = allocations_on(state, state.fleet.row(change.subject))
             for row in np.unique(state.allocations.table.columns["quota"][holders]).tolist():
                 teams += [each for each in quotas.chain(row) if each == row or each not in top]
-        return peers & self._under_quotas(teams)
+        return (peers & self._under_quotas(teams)) | reordered
 
     def _stays_behind(self, among: Mask, ahead: Mask) -> Mask:
         """Select the buckets whose share certainly exceeds the request's after a single release."""

@@ -82,6 +82,17 @@ def test_larger_team_may_overtake_if_a_release_changes_the_ranking_resource():
     assert own in harness.state.queue.requests
 
 
+@pytest.mark.parametrize(("cards", "overtakes"), [(2, True), (8, False)])
+def test_larger_team_may_overtake_if_a_raised_quota_leaves_gpus_as_scarce(cards, overtakes):
+    harness = Harness(node("n", ("T4",) * cards, cpu=99_000), quota("team", cpu=6000))
+    harness.submit(quota("etl", "team"), quota("audit", "team"))
+    harness.submit(allocate("etl", cpu=4000), allocate("audit", cpu=1000, gpu=1000))
+    _, own = (queue(harness, team, cpu=4000, gpu=1000) for team in ("etl", "audit"))
+    assert any("overtake" in each for each in remedy(harness, own)) == overtakes
+    harness.submit(quota("team", cpu=9000))
+    assert harness.events(Granted)[-1].agent_type == ("etl" if overtakes else "audit")
+
+
 def test_remedy_makes_room_for_a_whole_gang():
     harness = Harness(*(node(name, cpu=4000) for name in "xyz"), allocate(cpu=3000, count=3))
     gang = queue(harness, cpu=4000, count=2, gang=True)
@@ -200,17 +211,25 @@ class Operator:
     def __init__(self, cluster):
         self.cluster, self.fork = cluster, Fork(cluster.harness.state)
         self.nodes, self.started, self.freed = dict(cluster.nodes), set(), Counter()
+        self.grants = []
         self.holders = cluster.harness.live_grants()
         cluster.rng.shuffle(self.holders)
 
     def submit(self, command):
         step = self.fork.submit(CommandEnvelope(command))
         events = (record.event for _, _, record in step.events)
-        self.started |= {each.request_id for each in events if isinstance(each, Granted)}
+        self.grants += [each for each in events if isinstance(each, Granted)]
+        self.started = {each.request_id for each in self.grants}
         return step.outcome
 
     def cancel(self, request_id):
         self.submit(Cancel(request_id, self.cluster.requests[request_id].agent_id))
+
+    def wait_out(self, request_ids):
+        """End the requests that started before they could be cancelled."""
+        for grant in self.grants:
+            if grant.request_id in request_ids:
+                self.submit(Release(grant.allocation_id, grant.token, grant.agent_id))
 
     def admits(self, request, request_id, changes):
         # Cancel from the back of the queue, so that no rival starts in the place of another.
@@ -218,6 +237,7 @@ class Operator:
         order = ordered_request_ids(self.fork.state)
         for rival in sorted(rivals, key=order.index, reverse=True):
             self.cancel(rival)
+        self.wait_out(rivals)
         changed = request
         for change in changes:
             changed = self.apply(change, changed)
@@ -303,6 +323,20 @@ SEEDS_BY_SIDE_EFFECT = {
     "uncontested_in_own_group": 1392,
     "shorter_backfill": 1726,
     "own_team_starts_first": 700067,
+    "successor_planned_before_a_draw": 800051,
+    "gang_planned_before_a_draw": 900285,
+    "rival_starts_while_others_are_cancelled": 900249,
+    "release_reranks_a_rival": 900473,
+    "raised_quota_reranks_the_request": 1000372,
+    "raised_quota_reorders_one_team": 1000562,
+    "other_dominant_kind_in_a_group": 1000511,
+    "plan_that_only_another_lane_would_move": 2001370,
+    "hold_that_another_lane_would_prevent": 2001428,
+    "hold_awaiting_a_lower_priority": 3000055,
+    "plan_after_the_request_moves": 3000162,
+    "quota_taken_on_another_node": 3001775,
+    "own_plan_before_resubmitting": 4001346,
+    "plan_of_another_kind_before_a_reservation": 4001956,
 }
 
 
