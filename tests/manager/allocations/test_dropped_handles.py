@@ -141,7 +141,8 @@ def test_notebook_recipe_takes_one_card_where_a_plain_cell_warns(run_cell):
         host = {"hostname": os.uname().nodename}
         manager.register_node("box", {"cpu": 1}, devices=["A100"] * 4, attributes=host)
     assert [run_cell(RECIPE) for _ in range(3)] == [""] * 3
-    assert run_cell("print(len(SyncResourceManager().allocations_of('notebook')))") == "1\n"
+    listing = "SyncResourceManager().allocations_of('notebook', keep_alive=False)"
+    assert run_cell(f"print(len({listing}))") == "1\n"
     run_cell("from raftalloc import ResourceManager")
     for creation in ("SyncResourceManager()", "await ResourceManager()", "SyncResourceManager()"):
         shown = run_cell(f"gpu = {creation}.acquire(gpu=1, agent_id='a', local=True, wait=True)")
