@@ -72,14 +72,8 @@ ALLOCATORS = {
     "used embedded data": "embedded",
 }
 
-_RAN_UNHELD = "a block that entered a released handle ran without a grant"
-_REUSED_HANDLES = {
-    "acquire_reused": ([1, 0], _RAN_UNHELD),
-    "acquire_reused_async": ([1, 0], _RAN_UNHELD),
-    "acquire_reused_unawaited": ("RuntimeError", "Python's own error gave no remedy"),
-}
 _SHARED_KEYS = {"acquire_duplicate_key": (1, "two blocks ran on one grant")}
-DIFFERENCES = {"0.7.0": _REUSED_HANDLES | _SHARED_KEYS, "0.8.0": _SHARED_KEYS}
+DIFFERENCES = {"0.8.0": _SHARED_KEYS, "0.9.0": {}}
 """By release and program, the result in that release and its reason."""
 
 

@@ -19,6 +19,7 @@ RELEASES = {
     "0.6.0": "ee12ab12",
     "0.7.0": "618da405",
     "0.8.0": "d0188290",
+    "0.9.0": "5d268dd9",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
 RULES_VERSIONS = {
@@ -30,6 +31,7 @@ RULES_VERSIONS = {
     "0.6.0": 6,
     "0.7.0": 7,
     "0.8.0": 8,
+    "0.9.0": 9,
 }
 """The newest rules version of each release."""
 

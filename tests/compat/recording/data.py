@@ -42,6 +42,7 @@ STEPS = (
     ("quota set archiver disk.*=100", 0),
     ("limit set openai requests=600/min", 0),
     ("limit set billed requests=6000/s", 0),
+    ("limit set crm requests=5/s --quota batch --each-agent", 0),
     ("price set cpu=0.04 gpu=2 billed:input_tokens=2.5 billed:output_tokens=10", 0),
     ("quota set research --budget tokens.billed=20000/day --workflow-budget cost=5", 0),
     ("quota adjust research tokens.billed=100 --reason correction", 0),

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 NAME: Final = "commands"
 _FLOOR: Final = "import grpc"
-_RELEASE: Final = "0.8.0"
+_RELEASE: Final = "0.9.0"
 _RELEASED_SCRIPT: Final = f"script in {_RELEASE}"
 _SCRIPT: Final = """
 from raftalloc import SyncResourceManager
