@@ -135,6 +135,7 @@ class Client:
             )
         self._first_contact: FirstContact | None = None
         self._grpc_transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
+        credentials_id = 0
         if transport is not None:
             if token:
                 raise InvalidRequest("token", "cannot be added to a transport", "pass endpoints")
@@ -143,6 +144,7 @@ class Client:
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
+            credentials_id = hash((files, resolve_token(token)))
             router, self._first_contact = _build_router(
                 addresses,
                 files,
@@ -165,7 +167,7 @@ class Client:
         self.fleet = FleetService(caller)
         self.quotas = QuotasService(caller)
         self.pools = PoolsService(caller)
-        self.throttle = ThrottleService(caller)
+        self.throttle = ThrottleService(caller, credentials_id)
         self.queue = QueueService(caller)
         self.events = EventsService(caller, shares=transport is None)
         self.audit = AuditService(caller)

@@ -17,8 +17,10 @@ _MODEL_RATES_RULES: Final = 5
 class ThrottleService(generated.ThrottleService):
     """Rate limits and circuit breakers. See `Client` for common arguments and errors."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, credentials_id: int = 0) -> None:
         super().__init__(caller)
+        self.credentials_id = credentials_id
+        """Equal among the clients of this process that have the same token and certificate."""
         self._terms = TermsCheck(caller)
 
     def is_outage(self, waited_s: float) -> bool:

@@ -73,6 +73,10 @@ class Driver:
         self._downgraded_until = -math.inf
         _drivers.add(self)
 
+    @property
+    def credentials_id(self) -> int:
+        return self._service.credentials_id
+
     @contextlib.contextmanager
     def update(self) -> Iterator[LimiterState]:
         """Lock the state for a change, and poll it afterwards."""

@@ -348,6 +348,11 @@ class PendingPermit(Coroutine[Any, Any, Permit]):
         self._permit.__exit__(kind, error, traceback)
 
 
+def principal_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
+    """Return a key that stands for a limiter's principal, whose name only the cluster knows."""
+    return str(limiter._driver_for(model).credentials_id)
+
+
 def _to_bills(meter: Meter, requests: int, usage: TokenUsage | UsageRange) -> _Bills:
     takes_cost = meter.takes_cost
     if not isinstance(usage, UsageRange):

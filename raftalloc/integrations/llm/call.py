@@ -95,10 +95,14 @@ class Plan(NamedTuple):
 
 
 class Quote(NamedTuple):
-    """A plan for one caller, with the evidence of its earlier calls and the cluster's pricing."""
+    """A plan for one caller, with the evidence of its earlier calls and the cluster's pricing.
+
+    `served_model` names the rate limit with the model, since providers can use one name for different models.
+    """
 
     plan: Plan
     caller: str
+    served_model: str
     forecast: Forecast
     pricing: Callable[[], CallPricing | None]
 

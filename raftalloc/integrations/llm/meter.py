@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
+import os
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftalloc import CallOutcome, TokenUsage
@@ -42,6 +45,24 @@ Estimator = Callable[[str, JsonObject], Tokens]
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class History:
+    """The usage of earlier calls, and the background calls whose usage is still to come."""
+
+    forecaster: Forecaster = field(default_factory=Forecaster)
+    unfinished: Recent[Call] = field(default_factory=Recent)
+
+
+@functools.cache
+def process_history() -> History:
+    """Return the history that all wrapped clients share, since programs often make one for each run."""
+    return History()
+
+
+# A child cannot use its parent's permits, or a lock that another thread held.
+os.register_at_fork(after_in_child=process_history.cache_clear)
+
+
 class Meter:
     """Plans requests and remembers the earlier ones that affect later costs.
 
@@ -58,15 +79,17 @@ class Meter:
         count_max_tokens: bool | None = None,
         sweeps: bool = True,
         upstream: str = "",
+        history: History | None = None,
     ) -> None:
+        history = history or History()
         self._errors = errors
         self._upstream = upstream
         self._estimate = estimate
         self._count_max_tokens = count_max_tokens
         self._prompt_cache = PromptCache(SystemClock().monotonic)
-        self._unfinished: Recent[Call] = Recent()
+        self._unfinished = history.unfinished
         self._sweeper = Sweeper(may_abandon=sweeps)
-        self._forecaster = Forecaster()
+        self._forecaster = history.forecaster
         self._has_prices = False
 
     def plan(
@@ -143,7 +166,7 @@ class Meter:
         )
 
     async def admit(
-        self, plan: Plan, limiter: RateLimiter, timeout: float | None, caller: str = ""
+        self, plan: Plan, limiter: RateLimiter, timeout: float | None, caller: str
     ) -> Call:
         """Wait for a permit. Raises `RaftallocError`."""
         admission = Admission(limiter.name, timeout)
@@ -152,7 +175,7 @@ class Meter:
             if not self._has_prices and (known := pricing()) and known.list_provider:
                 await asyncio.to_thread(load_list_prices)
                 self._has_prices = True
-            quote = self.quote(plan, pricing, caller)
+            quote = self.quote(plan, pricing, caller, limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = await limiter.acquire(**arguments)
@@ -164,11 +187,14 @@ class Meter:
             else:
                 return self._start(quote, permit, limiter.name)
 
-    def admit_blocking(self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None) -> Call:
+    def admit_blocking(
+        self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None, caller: str
+    ) -> Call:
         """See `admit`."""
         admission = Admission(limiter.name, timeout)
         while True:
-            quote = self.quote(plan, limiter.pricing(plan.model, timeout=admission.time_left()))
+            pricing = limiter.pricing(plan.model, timeout=admission.time_left())
+            quote = self.quote(plan, pricing, caller, limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = limiter.acquire(**arguments)
@@ -181,12 +207,17 @@ class Meter:
                 return self._start(quote, permit, limiter.name)
 
     def quote(
-        self, plan: Plan, pricing: Callable[[], CallPricing | None], caller: str = ""
+        self,
+        plan: Plan,
+        pricing: Callable[[], CallPricing | None],
+        caller: str = "",
+        limit: str = "",
     ) -> Quote:
+        served_model = f"{limit}\n{plan.model}"
         forecast = Forecast(plan.estimate, plan.estimate)
         if any(plan.estimate) and self._estimate is estimate_tokens:
-            forecast = self._forecaster.forecast(caller, plan.model, plan.estimate, plan.unknowns)
-        return Quote(plan, caller, forecast, pricing)
+            forecast = self._forecaster.forecast(caller, served_model, plan.estimate, plan.unknowns)
+        return Quote(plan, caller, served_model, forecast, pricing)
 
     def _start(self, quote: Quote, permit: Permit, limit: str) -> Call:
         pricing = quote.pricing()  # The permit's token request has just brought it up to date.
@@ -217,7 +248,10 @@ class Meter:
     def _learn(self, quote: Quote, counts: Counts, response_id: str) -> None:
         plan = quote.plan
         actual = Tokens(sum(counts) - counts.output, counts.output)
-        self._forecaster.record(quote.caller, plan.model, plan.estimate, plan.unknowns, actual)
+        if self._estimate is estimate_tokens:  # Another estimator's errors say nothing about ours.
+            self._forecaster.record(
+                quote.caller, quote.served_model, plan.estimate, plan.unknowns, actual
+            )
         if response_id:
             self._forecaster.record_response(quote.caller, response_id, actual)
 

@@ -14,13 +14,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
 
 from raftalloc import RateLimiter, SyncRateLimiter
+from raftalloc.client.throttle.limiter import principal_key
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm.body import AsyncMeteredBody, MeteredBody
 from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
 from raftalloc.integrations.llm.endpoints import manages_llm_data
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
-from raftalloc.integrations.llm.meter import Estimator, Meter
+from raftalloc.integrations.llm.meter import Estimator, Meter, process_history
 from raftalloc.integrations.llm.providers import find_provider
+from raftalloc.integrations.llm.raised import report_raised
 from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error
 
 if TYPE_CHECKING:
@@ -91,7 +93,8 @@ def rate_limited(
 
     Args:
         client: An httpx or httpx2 client. It sends the requests, with its own proxy, TLS and
-            connection settings.
+            connection settings. To limit each attempt of a transport that retries, pass the
+            transport inside it instead.
         limiter: From `ResourceManager` for an async client, or else `SyncResourceManager`. A
             function is called for each request with its model, or "", and returns the limiter.
         estimate: Returns the most tokens that a request uses, given its URL path and JSON body.
@@ -99,12 +102,16 @@ def rate_limited(
             used. By default the provider's own rule applies.
 
     Returns:
-        A client to pass to the SDK as `http_client`. Closing it closes `client`.
+        A client to pass to the SDK as `http_client`, or a transport if `client` is one. Closing
+        it closes `client`.
 
     Raises:
-        TypeError: `client` is not an httpx or httpx2 client, or `limiter` does not match it.
+        TypeError: `client` is not an httpx or httpx2 client or transport, or `limiter` does not match it.
     """
     http = _find_library(client)
+    is_transport = not isinstance(client, http.Client | http.AsyncClient)
+    if is_transport:
+        client = _client_around(http, client, limiter)
     is_sync = isinstance(client, http.Client)
     kind = SyncRateLimiter if is_sync else RateLimiter
     is_function = callable(limiter) and not isinstance(limiter, RateLimiter | SyncRateLimiter)
@@ -113,21 +120,38 @@ def rate_limited(
             f"limiter must come from {_LIMITER_SOURCES[kind]} to match this client, or be a "
             f"function that returns one for a model; got {type(limiter).__name__}"
         )
-    meter = Meter(_network_errors(http), estimate=estimate, count_max_tokens=count_max_tokens)
+    meter = Meter(
+        _network_errors(http),
+        estimate=estimate,
+        count_max_tokens=count_max_tokens,
+        history=process_history(),
+    )
     parts = (http, client, limiter if is_function else lambda _: limiter, meter)
-    settings = {name: getattr(client, name) for name in _OUTER_SETTINGS}
     if is_sync:
-        return http.Client(transport=_derive(_Transport, http.BaseTransport)(*parts), **settings)
-    transport = _derive(_AsyncTransport, http.AsyncBaseTransport)(*parts)
-    return http.AsyncClient(transport=transport, **settings)
+        transport = _derive(_Transport, http.BaseTransport)(*parts)
+    else:
+        transport = _derive(_AsyncTransport, http.AsyncBaseTransport)(*parts)
+    if is_transport:
+        return transport
+    settings = {name: getattr(client, name) for name in _OUTER_SETTINGS}
+    return (http.Client if is_sync else http.AsyncClient)(transport=transport, **settings)
+
+
+def _client_around(http: ModuleType, transport: object, limiter: object) -> Any:
+    is_async = isinstance(transport, http.AsyncBaseTransport)
+    if is_async and isinstance(transport, http.BaseTransport):  # A mock transport is both.
+        is_async = isinstance(limiter, RateLimiter)
+    return (http.AsyncClient if is_async else http.Client)(transport=transport)
 
 
 def _find_library(client: object) -> ModuleType:
     for http in map(sys.modules.get, ("httpx2", "httpx")):
-        if http and isinstance(client, http.Client | http.AsyncClient):
+        if http and isinstance(
+            client, http.Client | http.AsyncClient | http.BaseTransport | http.AsyncBaseTransport
+        ):
             return http
     raise TypeError(
-        f"client must be an httpx or httpx2 client, not {type(client).__name__}; "
+        f"client must be an httpx or httpx2 client or transport, not {type(client).__name__}; "
         "pass the SDK's DefaultHttpxClient() or DefaultAsyncHttpxClient()"
     )
 
@@ -222,12 +246,13 @@ class _Transport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
-                exchange = self.meter.admit_blocking(plan, limiter, _wait(request))
+                caller = principal_key(limiter, plan.model)
+                exchange = self.meter.admit_blocking(plan, limiter, _wait(request), caller)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return self.client.send(request, **_SEND_ONLY)
-        with exchange.waiting():
+        with exchange.waiting(), report_raised(self.http, self.client, request, exchange):
             response = self.client.send(request, **_SEND_ONLY)
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(MeteredBody, self.http.SyncByteStream)(response, exchange)
@@ -247,12 +272,13 @@ class _AsyncTransport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
-                exchange = await self.meter.admit(plan, limiter, _wait(request))
+                caller = principal_key(limiter, plan.model)
+                exchange = await self.meter.admit(plan, limiter, _wait(request), caller)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return await self.client.send(request, **_SEND_ONLY)
-        with exchange.waiting():
+        with exchange.waiting(), report_raised(self.http, self.client, request, exchange):
             response = await self.client.send(request, **_SEND_ONLY)
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(AsyncMeteredBody, self.http.AsyncByteStream)(response, exchange)

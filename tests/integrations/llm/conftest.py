@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.integrations.llm import call, rate_limited
+from raftalloc.integrations.llm import call, meter, rate_limited
 from tests.integrations.llm.support import NO_ROOTS, ScriptedProvider, base_url
 from tools.support.mock_provider.account import price_table
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -18,6 +18,11 @@ _numbers = itertools.count(100)
 def _no_hidden_reasoning(monkeypatch):
     """Keep a pause of the machine out of the bill of an interrupted stream."""
     monkeypatch.setattr(call, "SILENCE_SECONDS", math.inf)
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_calls():
+    meter.process_history.cache_clear()
 
 
 @pytest.fixture

@@ -1,0 +1,58 @@
+"""A new HTTP client knows the calls that earlier ones made."""
+
+import httpx
+import pytest
+
+from raftalloc import SyncRateLimiter
+from raftalloc.client.client import Client
+from raftalloc.integrations.llm import Tokens, rate_limited
+from raftalloc.integrations.llm.forecast import CAUTIOUS_OUTPUT_TOKENS
+from tests.integrations.llm.test_transport import recording
+
+pytestmark = pytest.mark.slow
+RESPONSE = {
+    "id": "resp_1",
+    "object": "response",
+    "status": "completed",
+    "usage": {"input_tokens": 500, "output_tokens": 10},
+}
+
+
+def held_by_new_client(credentials_id=1, options=None, **body):
+    """Make one call with a new limiter and client, and return the usage that it held."""
+    limiter = recording(SyncRateLimiter)
+    limiter.name = "llm"
+    limiter._driver_for.return_value.credentials_id = credentials_id
+    inner = httpx.Client(
+        transport=httpx.MockTransport(lambda _: httpx.Response(200, json=RESPONSE))
+    )
+    with rate_limited(inner, limiter, **options or {}) as client:
+        client.post("http://provider.test/v1/responses", json={"model": "a", "input": "Hi"} | body)
+    return limiter.acquire.call_args.kwargs["usage"].held
+
+
+def test_estimates_are_shared_by_principal_and_model():
+    for _ in range(4):
+        held_by_new_client()
+    assert held_by_new_client().output == CAUTIOUS_OUTPUT_TOKENS // 2
+    assert held_by_new_client(model="b").output == CAUTIOUS_OUTPUT_TOKENS
+    assert held_by_new_client(credentials_id=2).output == CAUTIOUS_OUTPUT_TOKENS
+
+
+def test_stored_response_is_known_only_to_its_principal():
+    held_by_new_client()
+    assert held_by_new_client(previous_response_id="resp_1").input < 2_000
+    assert held_by_new_client(credentials_id=2, previous_response_id="resp_1").input > 200_000
+
+
+def test_own_estimator_does_not_change_the_estimates_of_other_clients():
+    held_by_new_client(options={"estimate": lambda _path, _body: Tokens(1, 1)})
+    assert held_by_new_client().input < 100
+
+
+def test_clients_have_the_same_principal_if_they_have_the_same_token():
+    first, same, other = (
+        Client(["127.0.0.1:1"], token=token).throttle.credentials_id for token in ("a", "a", "b")
+    )
+    assert first == same
+    assert first != other
